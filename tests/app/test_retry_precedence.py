@@ -23,6 +23,7 @@ from tests.interop.sspq_client import Sspq
 from tests.jobs.deploy import LOCATION, VARIABLE, declare_in_worker, deploy
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.released import since
 
 #: Without `give_up_on`, the test would time out or see five attempts.
 FATAL = RetryPolicy(base="1h", jitter="none", give_up_on=ValueError)
@@ -358,8 +359,8 @@ with broker:
 CONSUMER = "broker.queue('q').consumer(lambda body: Retry(0), retry={})"
 
 
-@pytest.fixture
-def released(release_envs, path):
+@pytest.fixture(params=since("0.6.0"))
+def released(request, release_envs, path):
     """Start a process of a release. It stops at the end of the returned context."""
 
     def start(declarations="", code="pass"):
@@ -372,7 +373,7 @@ def released(release_envs, path):
             processes.lines_until(process, "ready")
             return stack.pop_all()
 
-    env = release_envs[max(release_envs)]
+    env = release_envs[request.param]
     return start
 
 
@@ -402,6 +403,7 @@ def test_limit_declared_to_a_released_host_is_stored_by_the_next(released, path,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("released", ["0.6.0"], indirect=True)
 @pytest.mark.parametrize("failures", [5, 7])
 def test_reader_keeps_the_retries_of_a_limit_that_a_release_did_not_store(
     released, path, failures

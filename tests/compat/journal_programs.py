@@ -11,6 +11,8 @@ import threading
 from contextlib import suppress
 from functools import partial
 
+import pydantic
+
 import embedq
 from embedq import JobCancelled, RetryPolicy, agather, asleep, astep, await_for, step, wait_for
 
@@ -51,8 +53,19 @@ OF_0_5_0 = OF_0_4_0 | {
 OF_0_6_0 = OF_0_5_0 | {
     "steps_in_threads": (["fast", "slow"], ["fast", "got fast", "slow"]),
 }
+OF_0_7_0 = OF_0_6_0 | {
+    "wait_in_memory": ([["child"], "went"], ["child", "gathered"]),
+    "repeated_signal": (["january", "february"], []),
+    "unset_fields": ([["name"], ["email"], ["name"]], ["load"]),
+}
 #: By the first release that can run them, newest first.
-_WORKFLOWS = {(0, 6, 0): OF_0_6_0, (0, 5, 0): OF_0_5_0, (0, 4, 0): OF_0_4_0, (0, 3, 0): OF_0_3_0}
+_WORKFLOWS = {
+    (0, 7, 0): OF_0_7_0,
+    (0, 6, 0): OF_0_6_0,
+    (0, 5, 0): OF_0_5_0,
+    (0, 4, 0): OF_0_4_0,
+    (0, 3, 0): OF_0_3_0,
+}
 #: The signals that a workflow receives before it is left suspended, in this order.
 EARLY_SIGNALS = {
     "first_signal": ["early"],
@@ -73,6 +86,11 @@ class DeclinedError(Exception):
         self.code = code
 
 
+class Patch(pydantic.BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
 class Application:
     """Declares the jobs. Their sleeps and backoffs take `delay` seconds."""
 
@@ -85,7 +103,8 @@ class Application:
             name: broker.job(
                 getattr(self, name),
                 name=name,
-                queue="q",
+                # A waiting run keeps its slot in a queue that also has `def` jobs.
+                queue="async" if name == "wait_in_memory" else "q",
                 retry=RetryPolicy(max_attempts=2, base=0) if name == "read_attempt" else ONCE,
             )
             for name in names
@@ -291,6 +310,38 @@ class Application:
         await await_for("go")
         return results
 
+    async def wait_in_memory(self, parent=None):
+        """Polling keeps the run in memory, while its child needs the queue's only slot."""
+        if parent is not None:
+            self.effects.append(f"{parent}: child")
+            return "child"
+        call = self.jobs["wait_in_memory"].call(embedq.current_job().id)
+        task = asyncio.ensure_future(agather("all", [call]))
+        while not task.done():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        await self.aeffect("gathered")
+        return [task.result(), await await_for("go")]
+
+    def repeated_signal(self, previous=None):
+        """The signal of the first run is sent again during the second, with the same key."""
+        month = wait_for("paid")
+        if previous is None:
+            embedq.continue_as(self.jobs["repeated_signal"].call(month))
+        return [previous, month]
+
+    def unset_fields(self, argument: Patch | None = None):
+        """Return the fields that are set in an argument, the result of a step and a signal."""
+
+        def load() -> Patch:
+            self.record("load")
+            return Patch(email=None)
+
+        if argument is None:
+            embedq.continue_as(self.jobs["unset_fields"].call(Patch(name=None)))
+        patches = [argument, step("load", load), wait_for("patch", Patch)]
+        wait_for("go")
+        return [sorted(each.model_fields_set) for each in patches]
+
     pending_cleanup = requested_cleanup = compensating
     pending_cleanup_of_branches = compensating_branches
 
@@ -303,6 +354,10 @@ class Application:
             for signal in EARLY_SIGNALS[name]:
                 handles[name].signal(signal, signal)
                 self.await_suspension({name: handles[name]})
+        if "repeated_signal" in handles:
+            handles["repeated_signal"].signal("paid", "january", dedup_key="january")
+        if "unset_fields" in handles:
+            handles["unset_fields"].signal("patch", Patch(name=None))
         for name in handles.keys() & {"compensating", "compensating_branches"}:
             handles[name].cancel(cleanup=True)
         self.await_suspension(handles)
@@ -327,6 +382,9 @@ class Application:
         for handle in handles.values():
             handle.signal("more", "more")
             handle.signal("go", "went")
+        if "repeated_signal" in handles:
+            for month in ("january", "february"):
+                handles["repeated_signal"].signal("paid", month, dedup_key=month)
         self.broker.queue("q").resume()
         results = dict.fromkeys(handles, CANCELLED)
         for name, handle in handles.items():

@@ -138,6 +138,107 @@ def use_fairness():
         time.sleep(0.01)
 
 
+def use_redrives():
+    """Leave a redrive for one of two groups, and one that a full queue has dropped."""
+    invoices = broker.queue("invoices")
+    for group in ("billing", "mail"):
+        invoices.group(group, start="beginning")
+    invoices.put("redriven")
+    invoices.get(60, group="billing").ack()
+    invoices.get(60, group="mail").reject("outage")
+    invoices.dead.redrive()
+
+    bounded = broker.queue("bounded", max_length=1, when_full="drop_oldest")
+    bounded.put("older")
+    bounded.get(60).reject("outage")
+    bounded.dead.redrive()
+    bounded.put("newer")
+
+
+def use_group_starts():
+    """Leave a group that nothing has opened, and one that has skipped a waiting message."""
+    unused = broker.queue("unused")
+    unused.group("audit", start="beginning")
+    unused.put("backlog")
+
+    skipped = broker.queue("skipped")
+    skipped.get_many(1, timeout=0)
+    skipped.put("backlog")
+    skipped.get_many(1, timeout=0, group="late")
+
+
+def use_attempt_limits():
+    """Leave a message and two calls whose attempt limits only their handlers declare."""
+    uploads = broker.queue("uploads")
+    uploads.pause()
+    uploads.consumer(retry=embedq.RetryPolicy(max_attempts=7))(lambda body: None)
+    uploads.put("x")
+    broker.queue("exports").pause()
+    for limit in (2, 9):
+        retry = embedq.RetryPolicy(max_attempts=limit)
+        broker.job(lambda: None, name=f"export{limit}", queue="exports", retry=retry).enqueue()
+
+
+def use_moved_jobs():
+    """Leave a job without calls, and idempotency keys in an existing and a deleted queue."""
+    import httpx
+
+    from embedq.web import wsgi_app
+
+    broker.job(lambda: None, name="shop.ship", queue="shipping")
+    for queue in ("refunds", "reminders", "moved"):
+        broker.queue(queue).stats()
+        broker.backend.admin.job_register(queue)
+    token = "api-token-0123456789"
+    app = wsgi_app(broker, token="test-token-0123456789", api_token=token, api_jobs=["shop.*"])
+    transport = httpx.WSGITransport(app)
+    with httpx.Client(transport=transport, base_url="http://localhost") as client:
+        for name, queue in (("shop.refund", "refunds"), ("shop.remind", "reminders")):
+            # A declared job would have a consumer, which creates a deleted queue again.
+            broker.backend.admin.job_save_default_queues({name: queue})
+            headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": "once"}
+            response = client.post("/api/v1/jobs", json={"job": name}, headers=headers)
+            ids[name] = response.raise_for_status().json()["id"]
+            broker.backend.admin.job_save_default_queues({name: "moved"})
+    broker.queue("reminders").get(60).ack()
+    broker.queue("reminders").delete()
+
+
+def use_signal_keys():
+    """Leave a job whose previous run has received a signal with a key."""
+
+    @broker.job(name="subscription")
+    def subscription(payments: list[int]) -> None:
+        embedq.continue_as(subscription.call([*payments, embedq.wait_for("paid")]))
+
+    handle = subscription.enqueue([])
+    handle.signal("paid", 10, dedup_key="january")
+    while (status := handle.status()).args != [[10]] or status.state != "suspended":
+        time.sleep(0.01)
+    ids["subscription"] = handle.id
+
+
+def use_debounce_failures():
+    """Leave a call that has failed once, and has superseded another that had failed once."""
+    retry = embedq.RetryPolicy(max_attempts=2, base="1d", jitter="none")
+    render = broker.job(lambda: 1 / 0, name="render", retry=retry)
+    for _ in range(2):
+        handle = render.using(unique_key="readme", debounce=0).enqueue()
+        while handle.status().state != "retrying":
+            time.sleep(0.01)
+    ids["render"] = handle.id
+
+
+def use_unset_fields():
+    import pydantic
+
+    class Patch(pydantic.BaseModel):
+        name: str | None = None
+        email: str | None = None
+
+    broker.queue("patches", Patch).put(Patch(email=None))
+
+
 def use_deletion():
     """Delete the newest queue, which leaves a placeholder."""
     temporary = broker.queue("temporary")
@@ -164,6 +265,20 @@ with broker:
         use_first()
     if "fairness" in features:
         use_fairness()
+    if "redrives" in features:
+        use_redrives()
+    if "group starts" in features:
+        use_group_starts()
+    if "attempt limits" in features:
+        use_attempt_limits()
+    if "moved jobs" in features:
+        use_moved_jobs()
+    if "signal keys" in features:
+        use_signal_keys()
+    if "debounce failures" in features:
+        use_debounce_failures()
+    if "unset fields" in features:
+        use_unset_fields()
     if "deletion" in features:
         use_deletion()
     os.write(1, json.dumps(ids).encode())

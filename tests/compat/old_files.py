@@ -13,10 +13,22 @@ from typing import NamedTuple
 
 import pytest
 
-from embedq import Broker, Empty, JobCancelled, JobStatus, first, gather, step, wait_for
+from embedq import (
+    Broker,
+    Empty,
+    JobCancelled,
+    JobStatus,
+    RetryPolicy,
+    first,
+    gather,
+    step,
+    wait_for,
+)
+from tests.compat.journal_programs import Patch
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.released import VERSIONS, format_of, since
+from tests.web.api_harness import Api, assert_problem
 
 APPLICATION = Path(__file__).with_name("old_application.py")
 #: The features of the application, by the first release that has them.
@@ -25,6 +37,15 @@ FEATURES = {
     "0.3.0": ("workflows",),
     "0.5.0": ("logs", "failure handlers", "debounce", "first"),
     "0.6.0": ("fairness",),
+    "0.7.0": (
+        "redrives",
+        "group starts",
+        "attempt limits",
+        "moved jobs",
+        "signal keys",
+        "debounce failures",
+        "unset fields",
+    ),
 }
 
 
@@ -63,28 +84,18 @@ class OldFile(NamedTuple):
 
     def assert_whole(self, path):
         """Host the database at `path`, and use everything that the application stored."""
-        with Broker(path, durability="normal") as broker:
+        broker = Broker(path, durability="normal")
+        if "group starts" in self.features:  # a group that is added after the start has no backlog
+            broker.queue("unused").group("mail", start="auto")
+        with broker:
             _assert_messages(broker, self.ids)
             if "deletion" in self.features:
                 assert not [name for name in broker.backend.admin.queues() if "." in name]
                 broker.queue("new").put("x")
                 assert broker.backend.existing_queue("new").id > self.ids["deleted queue"]
-            if "limits" in self.features:
-                _assert_limits(broker)
-            if "jobs" in self.features:
-                _assert_jobs(broker, self.ids)
-            if "workflows" in self.features:
-                _assert_workflows(broker, self.ids)
-            if "logs" in self.features:
-                _assert_logs(broker, self.ids)
-            if "failure handlers" in self.features:
-                _assert_failure_handlers(broker, self.ids)
-            if "debounce" in self.features:
-                _assert_debounce(broker, self.ids)
-            if "first" in self.features:
-                _assert_first(broker, self.ids)
-            if "fairness" in self.features:
-                _assert_fairness(broker)
+            for feature in self.features:
+                if feature not in {"deletion", "kill"}:
+                    _CHECKS[feature](broker, self.ids)
 
 
 def write(folder, kind, environments, url=None):
@@ -126,7 +137,7 @@ def _assert_messages(broker, ids):
     assert (letter.id, letter.reason, letter.detail) == (ids["dead"], "rejected", "invalid")
 
 
-def _assert_limits(broker):
+def _assert_limits(broker, _ids):
     limited, admin = broker.queue("limited"), broker.backend.admin
     (limit,) = admin.limits("limited", "default")
     assert limit.rate.count == 2
@@ -136,7 +147,7 @@ def _assert_limits(broker):
     assert limited.get(0).body == "c"
 
 
-def _assert_fairness(broker):
+def _assert_fairness(broker, _ids):
     tenants = broker.queue("tenants")
     tenants.resume()
     order = [tenants.get(TIMEOUT_S).body for _ in range(3)]
@@ -145,6 +156,7 @@ def _assert_fairness(broker):
 
 def _assert_jobs(broker, ids):
     others = {"workflows", "logged", "charge", "mark_unpaid", "reindex", "review"}
+    others |= {"exports", "refunds", "subscription", "render"}
     states = {job.id: job.state for job in broker.jobs.list() if job.queue not in others}
     expected = {ids[state]: state for state in ("succeeded", "failed", "delayed", "cancelled")}
     assert states == expected | {ids["scheduled"]: "succeeded"}
@@ -232,3 +244,76 @@ def _assert_first(broker, ids):
     wait_until(lambda: getattr(handle.status().waiting_for, "name", None) == "final")
     handle.signal("approve", "board")
     assert handle.result(TIMEOUT_S) == [["reject", "legal"], ["approve", "board"]]
+
+
+def _drain(queue, group):
+    return [each.body for each in queue.get_many(10, timeout=0, group=group, auto_ack=True)]
+
+
+def _assert_redrives(broker, _ids):
+    invoices = broker.queue("invoices")
+    assert (_drain(invoices, "billing"), _drain(invoices, "mail")) == ([], ["redriven"])
+    (letter,) = broker.queue("bounded").dead.list()
+    assert (letter.body, letter.reason) == (b"older", "dropped")
+
+
+def _assert_group_starts(broker, _ids):
+    unused, skipped = broker.queue("unused"), broker.queue("skipped")
+    assert _drain(unused, "mail") == _drain(unused, "audit") == ["backlog"]
+    assert _drain(skipped, "late") == []
+    skipped.group("late", start="beginning")
+    assert _drain(skipped, "late") == ["backlog"]
+
+
+def _assert_attempt_limits(broker, _ids):
+    for name, limits in {"uploads": [7], "exports": [2, 9]}.items():
+        queue = broker.queue(name)
+        queue.resume()
+        assert [queue.get(TIMEOUT_S).max_attempts for _ in limits] == limits
+
+
+def _assert_moved_jobs(broker, ids):
+    api = Api.wsgi(broker)
+    assert broker.jobs.status(api.enqueue("shop.ship").json()["id"]).queue == "shipping"
+    again = api.enqueue("shop.refund", key="once").json()
+    assert (again["id"], again["duplicate"]) == (ids["shop.refund"], True)
+    assert_problem(api.enqueue("shop.remind", key="once"), 410)
+
+
+def _assert_signal_keys(broker, ids):
+    broker.job(lambda payments: [*payments, wait_for("paid")], name="subscription")
+    handle = broker.get_job(ids["subscription"])
+    assert handle.signal("paid", 10, dedup_key="january")
+    assert handle.signal("paid", 20, dedup_key="february")
+    assert handle.result(TIMEOUT_S) == [10, 20]
+
+
+def _assert_debounce_failures(broker, ids):
+    """The stored failures reach the limit, so the call fails instead of being superseded."""
+    render = broker.job(lambda: "done", name="render", retry=RetryPolicy(max_attempts=2))
+    assert render.using(unique_key="readme", debounce=0).enqueue().result(TIMEOUT_S) == "done"
+    status = broker.get_job(ids["render"]).status()
+    assert (status.state, status.attempts) == ("failed", 1)
+
+
+def _assert_unset_fields(broker, _ids):
+    assert broker.queue("patches", Patch).get(TIMEOUT_S).body.model_fields_set == {"email"}
+
+
+_CHECKS = {
+    "limits": _assert_limits,
+    "jobs": _assert_jobs,
+    "workflows": _assert_workflows,
+    "logs": _assert_logs,
+    "failure handlers": _assert_failure_handlers,
+    "debounce": _assert_debounce,
+    "first": _assert_first,
+    "fairness": _assert_fairness,
+    "redrives": _assert_redrives,
+    "group starts": _assert_group_starts,
+    "attempt limits": _assert_attempt_limits,
+    "moved jobs": _assert_moved_jobs,
+    "signal keys": _assert_signal_keys,
+    "debounce failures": _assert_debounce_failures,
+    "unset fields": _assert_unset_fields,
+}

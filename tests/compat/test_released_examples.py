@@ -11,7 +11,16 @@ from tests import released
 from tests.docs import transcript
 
 pytestmark = pytest.mark.slow
-NAMES = ["fanout", "folder", "processes", "quickstart", "retry", "sidecar", "web"]
+#: The examples, by the first release that has them.
+NAMES = {
+    "0.1.0": ["fanout", "folder", "processes", "quickstart", "retry", "sidecar", "web"],
+    "0.7.0": ["crawler", "store_and_forward"],
+}
+
+
+def names_of(version):
+    """Return the names of a release's examples."""
+    return [name for first in NAMES if version in released.since(first) for name in NAMES[first]]
 
 
 def is_correct(expected, printed):
@@ -30,15 +39,15 @@ def folders(tmp_path_factory):
     }
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", names_of(released.VERSIONS[0]))
 def test_example(name, folders, tmp_path):
     """Releases share most examples, so each distinct set of files runs once."""
     seen = set()
     for version, folder in folders.items():
         found = {path.stem for path in folder.glob("*.txt") if "spark" not in path.stem}
-        assert found == set(NAMES), version
+        assert found == set(names_of(version)), version
         files = tuple(path.read_bytes() for path in sorted(folder.glob(f"{name}*.*")))
-        if files in seen:
+        if name not in found or files in seen:
             continue
         seen.add(files)
         (directory := tmp_path / version).mkdir()

@@ -9,6 +9,7 @@ import pytest
 
 from embedq.jobs.step_errors.stored_errors import decode_error
 from embedq.jobs.workflows.call_digest import calls_differ, digest_calls
+from tests.released import since
 from tests.workflows.error_shapes import READER
 
 pytestmark = pytest.mark.slow
@@ -147,3 +148,23 @@ sys.stdout.buffer.write(encode_error(type("NoSuchBucket", (KeyError,), {})("pric
 def test_generated_class_of_0_5_0_is_replaced_by_its_bases(release_envs, tmp_path):
     error = decode_error(output_of(GENERATED, release_envs["0.5.0"], tmp_path), READER)
     assert (isinstance(error, KeyError), repr(error)) == (True, "NoSuchBucket('prices')")
+
+
+HTTPX2 = """
+import datetime, sys, httpx2
+from embedq.jobs.step_errors.stored_errors import encode_error
+
+request = httpx2.Request("GET", "http://localhost/prices")
+response = httpx2.Response(429, headers={"Retry-After": "7"}, json={"wait": 1}, request=request)
+response.elapsed = datetime.timedelta(seconds=2)
+error = httpx2.HTTPStatusError("rate limit", request=request, response=response)
+sys.stdout.buffer.write(encode_error(error))
+"""
+
+
+@pytest.mark.parametrize("version", since("0.7.0"))
+def test_error_of_httpx2_keeps_its_response(release_envs, tmp_path, version):
+    pytest.importorskip("httpx2")
+    response = decode_error(output_of(HTTPX2, release_envs[version], tmp_path), READER).response
+    assert (response.headers["retry-after"], response.json()) == ("7", {"wait": 1})
+    assert (response.status_code, response.elapsed.seconds) == (429, 2)
