@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests import processes
 from tests.spark import class_archive, fork_server
 
 if TYPE_CHECKING:
@@ -198,6 +199,31 @@ def spark(
     os.environ.update(before)
     yield running
     running.stop()
+
+
+@pytest.fixture(scope="session")
+def connect_url(spark: SparkSession) -> str:
+    """The URL of a Spark Connect server in the shared JVM."""
+    package = spark._jvm.org.apache.spark.sql.connect.service
+    service = getattr(getattr(package, "SparkConnectService$"), "MODULE$")
+    service.start(spark.sparkContext._jsc.sc())
+    return f"sc://127.0.0.1:{service.localPort()}"
+
+
+@pytest.fixture
+def run_module(spark_env: dict[str, str], tmp_path: Path):
+    """Run a module of this folder in another process, and check that it succeeds."""
+
+    def run(name: str, *arguments: str) -> None:
+        paths = filter(None, [os.environ.get("PYTHONPATH"), str(HERE.parent.parent)])
+        env = os.environ | spark_env | {"PYTHONPATH": os.pathsep.join(paths)}
+        command = [sys.executable, "-m", f"tests.spark.{name}", *arguments]
+        done = processes.run(
+            command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=800
+        )
+        assert done.returncode == 0, done.stderr[-4000:]
+
+    return run
 
 
 @pytest.fixture

@@ -22,13 +22,10 @@ class Order:
 
 
 @pytest.mark.timeout(600)
-def test_reads_writes_streams_jobs_and_pipelines(spark, tmp_path):
+def test_reads_writes_streams_jobs_and_pipelines(connect_url, tmp_path):
     from tests import processes
 
-    package = spark._jvm.org.apache.spark.sql.connect.service
-    service = getattr(getattr(package, "SparkConnectService$"), "MODULE$")
-    service.start(spark.sparkContext._jsc.sc())
-    command = [sys.executable, __file__, f"sc://127.0.0.1:{service.localPort()}"]
+    command = [sys.executable, __file__, connect_url]
     done = processes.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr[-4000:]
 

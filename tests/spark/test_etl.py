@@ -8,7 +8,12 @@ import sys
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
+import pytest
+
+from embedq import Broker
+from embedq.testing import Sandbox
 from tests.docs.markdown import ROOT, blocks
 from tests.polling import wait_until
 from tests.workers.process_app import is_running
@@ -105,8 +110,26 @@ def run_jobs(env):
     return total, night
 
 
+@pytest.mark.spark
+@pytest.mark.parametrize("first", [date(2026, 3, 26), date(2026, 10, 22)], ids=str)
+def test_nightly_job_loads_each_day_once_when_the_clocks_change(first):
+    loaded = []
+    with Sandbox(datetime(first.year, first.month, first.day, 12, tzinfo=UTC)) as sandbox:
+        broker = Broker("etl.db")
+
+        @broker.job(name="load")
+        def load(day: date) -> int:
+            loaded.append(day)
+            return 0
+
+        schedule = APPLICATION[2].replace("0 3 * * *", "0 1 * * *")
+        exec(f"{APPLICATION[0]}\n{schedule}", {"__name__": "etl", "broker": broker, "load": load})
+        sandbox.advance("6d")
+    assert loaded == [first + timedelta(days=n) for n in range(6)]
+
+
 def test_tables_equal_those_of_scripts(spark, spark_settings, spark_env, tmp_path, monkeypatch):
-    today = datetime.now(UTC).date()
+    today = datetime.now(ZoneInfo("Europe/Paris")).date()
     days = ["2026-01-01", "2026-01-02", "2026-01-03"]
     nights = [str(today - timedelta(days=n)) for n in (1, 0)]  # the test can pass midnight
     create(tmp_path / "plain", days + nights)

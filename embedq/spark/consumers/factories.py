@@ -161,8 +161,7 @@ class FactoryCall(Scope):
         if session is self.session:
             defaults = sessions.defaults_of(session)
             shared.originals |= {key: defaults.get(key) for key in self._initial}
-            self._definitions.setdefault(shared, {})  # the factory has started the session
-        if (definitions := self._definitions.get(shared)) is not None:
+        if (definitions := self._definitions.get(shared, {})) is not None:
             shared.keep_definitions(definitions)
         # The factory may have bypassed `_select` with `conf.set()` or a cached session.
         if shared.factories or (inherited.settings and shared is shared.root):

@@ -1,0 +1,82 @@
+"""Isolated jobs in the sandboxes of successive tests."""
+
+from functools import cache
+
+import pytest
+
+from embedq import Broker
+from embedq.spark import session
+from embedq.testing import Sandbox
+from tests.spark.handlers import declare, first_factories, views
+
+
+@pytest.fixture(autouse=True)
+def restored(spark):
+    with first_factories(spark):
+        yield
+
+
+def counts(spark):
+    return {name: len(spark.table(name).collect()) for name in views(spark)}
+
+
+def check_views(spark, source):
+    @cache
+    def factory():
+        made = source()
+        made.range(1).createTempView("lookup")
+        return made
+
+    broker = Broker("q.db")
+    runs = [declare(broker, factory, "isolated") for _ in range(2)]
+    for number, inputs in enumerate([{"orders": 3, "shops": 2}, {"orders": 7, "items": 4}], 1):
+        with Sandbox():
+            for name, rows in inputs.items():
+                spark.range(rows).createOrReplaceTempView(name)
+            for run in runs[:number]:  # the second job first runs in the second test
+                assert run(counts) == inputs | {"lookup": 1}
+            spark.catalog.dropTempView("shops")
+    for name in views(spark):
+        spark.catalog.dropTempView(name)
+    with Sandbox():
+        assert runs[0](counts) == {"lookup": 1}
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+def test_each_sandbox_has_its_own_views_and_those_of_the_factory(spark, is_global):
+    check_views(spark, (lambda: spark) if is_global else session)
+
+
+def test_views_of_a_session_that_is_not_the_default(spark):
+    def factory():
+        own.range(1).createTempView("lookup")
+        return own
+
+    own = spark.newSession()
+    run = declare(Broker("q.db"), factory, "isolated")
+    for rows in (3, 7):
+        with Sandbox():
+            own.range(rows).createTempView("orders")
+            assert run(counts) == {"orders": rows, "lookup": 1}
+        for name in views(own):
+            own.catalog.dropTempView(name)
+
+
+def test_each_sandbox_has_its_own_functions_but_no_views_of_shared_calls(spark):
+    broker = Broker("q.db")
+    shared, isolated = (declare(broker, session, mode) for mode in ("shared", "isolated"))
+    for rate in (1, 2):
+        with Sandbox():
+            spark.sql(f"CREATE OR REPLACE TEMPORARY FUNCTION rate() RETURNS INT RETURN {rate}")
+            shared(lambda own: own.range(1).createOrReplaceTempView("staged"))
+            assert isolated(lambda own: own.sql("SELECT rate()").first()[0]) == rate
+            assert isolated(views) == []
+
+
+def test_restart_of_a_broker_keeps_the_views_of_an_isolated_job(spark, path):
+    broker = Broker(path)
+    run = declare(broker, session, "isolated")
+    for rows in (3, 7):
+        spark.range(rows).createOrReplaceTempView("orders")
+        with broker:
+            assert run(counts) == {"orders": 3}
