@@ -92,7 +92,20 @@ def ambiguous_programs(start):
     def once():
         return configure() and start()
 
+    def initialized():
+        return cached() and start()
+
+    def unset():
+        cached().conf.unset(MODE)
+        return cached()
+
+    def static():
+        return start(**{MODE: "static"})
+
     return {
+        "wrappers of a builder that runs once": [partial(initialized), partial(initialized)],
+        "caller unsets an option": [cached, unset],
+        "caller has a later builder": [partial(configure), lambda: configure() and static()],
         "wrappers of a helper that configures once": [partial(once), partial(once)],
         "extended helper that configures once": [once, lambda: for_rebuild(once())],
         "wrappers of a configured global": [partial(configure_global), partial(configure_global)],
@@ -112,7 +125,7 @@ def run_jobs(factories, modes):
         broker = Broker("styles.db")
         jobs = [declare(broker, *each) for each in zip(factories, modes, strict=False)]
         found = [run(read) for run in jobs]
-        assert [run(read) for run in jobs] == found
+        assert [run(read) for run in jobs] == found, (factories, found)
     warned = [call.args[1:3] for call in warning.call_args_list if "ambiguous" in call.args[0]]
     return [
         (settings, {key for key, handler in warned if handler == f"job 'job{index}'"})
@@ -141,7 +154,7 @@ def check(programs, modes, fresh, start=session, *, names=None, is_exact=True):
 
 
 def check_connect(url):
-    from tests.spark.test_sandboxes import check_views
+    from tests.spark.test_sandboxes import check_unchanged_views, check_views
 
     spark, modes = session(master=url), MODES["isolated first"]
     fresh = partial(first_factories, spark)
@@ -153,12 +166,21 @@ def check_connect(url):
         for factory in (session, lambda: spark):
             with fresh():
                 check_views(spark, factory)
+        with fresh():
+            check_unchanged_views(spark)
     finally:
         spark.sql("DROP DATABASE IF EXISTS styles")
         spark.stop()
+    run = declare(Broker("styles.db"), partial(session, master=url), "isolated")
+    for rows in (3, 7):  # as with a fixture that starts a session for each test
+        with session(master=url) as spark, Sandbox():
+            spark.range(rows).createTempView("orders")
+            assert run(lambda own: own.table("orders").count()) == rows
 
 
 def check_started_sessions(settings):
+    from pyspark.sql import SparkSession
+
     start = partial(session, master="local[1]", **settings)
 
     @contextmanager
@@ -169,6 +191,11 @@ def check_started_sessions(settings):
     # Otherwise `stop()` waits half a second for the accumulator server.
     with patch.object(socketserver.BaseServer.serve_forever, "__defaults__", (0.01,)):
         check(exact_programs, MODES["isolated second"], fresh, start)
+        with fresh():
+            factories = [partial(start, **OPTIONS), SparkSession.getActiveSession]
+            (first, _), second = run_jobs(factories, MODES["shared"])
+        assert second[0] == first
+        assert second[1] >= {MODE, ZONE}
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ def first_factories(spark):
     from embedq.spark.consumers import definitions, factories, provider, state
 
     before, defined = state.read_settings(spark), definitions.read_definitions(spark)
+    state.HANDLER_OPTIONS.clear()
     try:
         with (
             patch.object(factories, "_shared", []),

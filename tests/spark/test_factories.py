@@ -96,6 +96,37 @@ def test_warning_names_the_setting_and_the_remedy_but_not_the_value(broker, capl
     assert "hunter2" not in warning
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_helper_does_not_get_static_overwrite_from_its_caller(broker, spark, caplog, is_wrapped):
+    spark.conf.set(MODE, "dynamic")
+    helper = cache(session)
+    caller = declare(broker, lambda: session(**{MODE: "static", ZONE: "Japan"}) and helper())
+    other = declare(broker, partial(helper) if is_wrapped else helper)
+    assert [caller(setting(MODE)), other(setting(MODE))] == ["static", "dynamic"]
+    assert {record.args[0] for record in caplog.records} == {MODE, ZONE}
+
+
+def test_cache_that_a_handler_has_filled_keeps_dynamic_overwrite(broker, caplog):
+    helper = cache(lambda: session(**{MODE: "dynamic"}))
+    first, second = declare(broker, session, "shared"), declare(broker, helper, "isolated")
+    first(lambda _: helper().version)
+    assert second(setting(MODE)) == "dynamic"
+    assert MODE in caplog.text
+
+
+def test_helper_recognizes_the_session_that_it_has_prepared(broker, spark):
+    prepared = set()
+
+    def helper():
+        prepared.add(made := session())
+        return made
+
+    for run in [declare(broker, partial(helper)) for _ in range(2)]:
+        assert run(lambda own: own in prepared)
+    assert prepared == {spark}
+    assert prepared.pop().newSession() != spark
+
+
 def test_only_factory_receives_the_original_object(broker, spark):
     factory = cache(session)
     runs = [declare(broker, factory) for _ in range(2)]

@@ -47,6 +47,38 @@ def test_each_sandbox_has_its_own_views_and_those_of_the_factory(spark, is_globa
     check_views(spark, (lambda: spark) if is_global else session)
 
 
+def check_unchanged_views(spark):
+    def replace_base(own):
+        own.range(5).createOrReplaceTempView("base")
+        return counts(own)
+
+    spark.range(2).cache().createTempView("base")
+    spark.sql("CREATE TEMPORARY VIEW derived AS SELECT * FROM base")
+    run = declare(Broker("q.db"), session, "isolated")
+    for _ in range(2):
+        with Sandbox():
+            spark.catalog.cacheTable("base")
+            assert run(lambda own: own.catalog.isCached("base"))
+            assert run(replace_base) == {"base": 5, "derived": 5}
+
+
+def test_unchanged_views_keep_their_query_and_cache(spark):
+    check_unchanged_views(spark)
+
+
+def test_view_that_a_factory_has_created_twice_survives_the_cleanup_of_a_test(spark):
+    def factory():
+        spark.range(1).createOrReplaceTempView("lookup")
+        return spark
+
+    broker = Broker("q.db")
+    runs = [declare(broker, factory, "isolated") for _ in range(2)]
+    for _ in range(2):
+        with Sandbox():
+            assert [run(views) for run in runs] == [["lookup"]] * 2
+        spark.catalog.dropTempView("lookup")
+
+
 def test_views_of_a_session_that_is_not_the_default(spark):
     def factory():
         own.range(1).createTempView("lookup")

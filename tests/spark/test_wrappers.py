@@ -61,6 +61,15 @@ def test_stub_of_a_class_method_receives_no_argument(run, stub):
         assert SparkSession.getActiveSession() is None
 
 
+def test_fake_timer_is_not_wrapped(run):
+    class Timer:
+        def start(self):
+            return "started"
+
+    with mock.patch("threading.Timer", Timer):
+        assert run(lambda _: threading.Timer().start()) == "started"
+
+
 def test_threads_that_do_not_use_spark_do_not_connect_to_the_jvm(run, spark):
     def is_connected():
         return spark.sparkContext._gateway._gateway_client.get_thread_connection() is not None

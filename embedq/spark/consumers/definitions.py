@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import uuid4
@@ -79,15 +80,30 @@ def _connect_view(name: str) -> Definition:
     return Definition(0, lambda _target: None, lambda target: target.catalog.dropTempView(name))
 
 
+def connect_checksums(session: Any, views: Definitions) -> dict[Key, int]:
+    """With Spark Connect, return a number for each view that changes with its query or data."""
+    checksums = {}
+    if is_connect(session):
+        for kind, name in views:
+            with suppress(Exception):  # the view is invalid, which its readers report
+                rows = session.table(_quoted(name))
+                files = sorted(rows.inputFiles())
+                checksums[kind, name] = hash((rows.semanticHash(), *rows.columns, *files))
+    return checksums
+
+
+def _quoted(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
+
+
 def copy_connect_view(source: Any, target: Any, name: str) -> None:
     """Copy a view between two Connect sessions, which have only global views in common."""
     from pyspark.errors import AnalysisException  # noqa: PLC0415
 
     database, transfer = source.conf.get("spark.sql.globalTempDatabase"), f"embedq_{uuid4().hex}"
-    quoted = "`" + name.replace("`", "``") + "`"
     try:
-        source.table(quoted).createGlobalTempView(transfer)
-        target.table(f"`{database}`.{transfer}").createOrReplaceTempView(quoted)
+        source.table(_quoted(name)).createGlobalTempView(transfer)
+        target.table(f"`{database}`.{transfer}").createOrReplaceTempView(_quoted(name))
     except AnalysisException:  # a table that the view reads has been dropped
         target.catalog.dropTempView(name)
     finally:

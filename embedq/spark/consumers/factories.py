@@ -7,7 +7,8 @@ would change the settings of another receives a copy of that session instead.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.spark import sessions
@@ -35,7 +36,7 @@ def forget_file_listings(writer: SparkSession) -> None:
 
 def _shared_session(session: SparkSession) -> SharedSession:
     for each in _shared:
-        if state.is_same(session, each.session):
+        if each.session == session:  # it can be an alias
             return each
     _shared.append(SharedSession(session))
     return _shared[-1]
@@ -54,7 +55,8 @@ class FactoryCall(Scope):
         self._factory, self._is_isolated = factory, is_isolated
         self._record = FactoryRecord(factory)
         self._other_factories = [each for each in declared if each != factory]
-        self._first_options: Mapping[str, str] = {}
+        #: The latest result of `getOrCreate()`.
+        self._received: SparkSession | None = None
         #: The settings of a session that the factory has started.
         self._initial: Mapping[str, str] = {}
         in_use = {x for each in _shared if each.factories for x in (each, each.root)}
@@ -65,24 +67,24 @@ class FactoryCall(Scope):
         self._before = {each.session: state.read_settings(each.session) for each in _shared}
         self._definitions = {each: each.definitions() for each in _shared}
         earlier = [record for each in _shared for record in each.factories]
-        self._existing = {*self._before, *(used for each in earlier for used in each.used)}
+        self._existing = {*map(id, self._before), *(key for each in earlier for key in each.used)}
         self._record.cached = {each: {} for each in self._newly_cached()}
         if self._other_factories:
             wrap_catalogs()
 
-    def note_setting(self, conf: RuntimeConfig, key: str) -> None:
+    @contextmanager
+    def assigning(self, conf: RuntimeConfig, key: str, /) -> Iterator[None]:
         """Record that the factory names a setting, even if it does not change the value."""
         self._note_caches()
-        assigned = self._record.assigned
-        if key not in assigned:
-            assigned[key] = set()  # `finish` adds the last value
-        elif (value := conf.get(key, None)) is not None:
-            assigned[key].add(value)
+        yield
+        values = self._record.assigned.setdefault(key, set())
+        if key != state.DATABASE:  # reading it would load a catalog that may lack its settings
+            values.add(conf.get(key, None))
 
-    def note_statement(self, session: SparkSession, statement: str) -> None:
+    def executing(self, session: SparkSession, sql: str, /) -> AbstractContextManager[None]:
         """Record the setting that a statement names."""
-        if (key := state.named_setting(statement)) is not None:
-            self.note_setting(session.conf, key)
+        key = state.named_setting(sql)
+        return nullcontext() if key is None else self.assigning(session.conf, key)
 
     def _newly_cached(self) -> list[Factory]:
         """Return the factories whose `functools.cache` is full, and not yet in the record."""
@@ -94,7 +96,10 @@ class FactoryCall(Scope):
         """Record the settings of a cached factory that this one has called, and may extend."""
         if self.session is not None:
             for each in self._newly_cached():
-                self._record.cached[each], _ = self._read_changes(self.session)
+                named, _ = self._read_changes(self.session)
+                # An earlier builder or a `conf.unset()` can belong to either factory.
+                is_known = len(self._record.builders) == 1 and None not in named.values()
+                self._record.cached[each] = named if is_known else None
 
     def _read_changes(self, session: SparkSession) -> tuple[state.Settings, state.Settings]:
         """Return the settings that the call has named or changed, and the values it replaced."""
@@ -108,7 +113,7 @@ class FactoryCall(Scope):
     ) -> SparkSession:
         """Apply the options to a session on which no call needs other values."""
         self._note_caches()
-        self._record.options.update(options)
+        self._record.builders.append(options)
         if self.session is None and self._default is not None and is_alive(self._default):
             try:
                 self.session = self._select(_shared_session(self._default), options)
@@ -120,13 +125,12 @@ class FactoryCall(Scope):
         if session not in self._before:
             self._before[session] = state.read_settings(session)
             self._initial = options
-        used = self._record.used
-        if not used or not state.is_same(session, used[-1]):
-            self._first_options = options
+        if self._received is None or self._received != session:
             # If another factory returns the object from a cache, it identifies this call.
-            needs_alias = self._other_factories and session in self._existing
-            used.append(state.alias(session) if needs_alias else session)
-        return used[-1]
+            needs_alias = self._other_factories and id(session) in self._existing
+            self._received = state.alias(session) if needs_alias else session
+            self._record.used[id(self._received)] = self._received
+        return self._received
 
     def _select(self, default: SharedSession, options: state.Settings) -> SparkSession:
         """Return a session to which the options can be applied without affecting any call."""
@@ -155,12 +159,16 @@ class FactoryCall(Scope):
         self._transfer_settings(shared)
         named, replaced = self._read_changes(session)
         earlier = [x for each in _shared if each.root is shared.root for x in each.factories]
-        kept = None if returned in self._record.used else returned
-        inherited = inherit(self._factory, named, earlier, kept)
-        self._complete_record(returned, {**inherited.settings, **named}, replaced)
+        kept = None if id(returned) in self._record.used else returned
+        inherited = inherit(
+            self._factory, named, earlier, kept, may_be_active=self.has_read_active_session
+        )
         if session is self.session:
             defaults = sessions.defaults_of(session)
             shared.originals |= {key: defaults.get(key) for key in self._initial}
+        self._record.used[id(returned)] = returned
+        self._record.created = self._record.used.keys() - self._existing
+        self._record.complete({**inherited.settings, **named}, replaced, shared.originals)
         if (definitions := self._definitions.get(shared, {})) is not None:
             shared.keep_definitions(definitions)
         # The factory may have bypassed `_select` with `conf.set()` or a cached session.
@@ -188,14 +196,3 @@ class FactoryCall(Scope):
         if not shared.factories:  # inherited settings must not change the application's session
             return True
         return self._is_isolated or shared.conflicts_with(self._record.settings)
-
-    def _complete_record(
-        self, returned: SparkSession, settings: state.Settings, replaced: state.Settings
-    ) -> None:
-        record = self._record
-        record.settings = settings
-        record.used.append(returned)
-        record.created = [each for each in record.used if each not in self._existing]
-        record.initial = {key: self._first_options.get(key, old) for key, old in replaced.items()}
-        for key in record.assigned.keys() | (replaced.keys() - record.options.keys()):
-            record.assigned.setdefault(key, set()).add(settings[key])

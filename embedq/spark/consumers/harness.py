@@ -398,8 +398,8 @@ def _unsupported_build(error: BaseException) -> SparkFailed | None:
     if (match := _MISSING_METHOD.search(describe_error(error).message)) is None:
         return None
     return SparkFailed(
-        f"this Spark build lacks a method that embedq needs: {match[0]}",
-        hint="use a supported version of Apache Spark; if the build cannot clone a session, give "
+        f"this Spark installation lacks a method that embedq needs: {match[0]}",
+        hint="use a supported version of Apache Spark; if it cannot clone a session, give "
         'all handlers the same factory and spark_session="shared"',
     )
 

@@ -28,20 +28,40 @@ class FactoryRecord:
     """What one call of a factory has done."""
 
     factory: Factory
-    #: The session objects that it has received from `getOrCreate()` or returned.
-    used: list[SparkSession] = field(default_factory=list)
-    #: Those of them that did not exist before the call.
-    created: list[SparkSession] = field(default_factory=list)
-    #: The options of its builders.
-    options: dict[str, str] = field(default_factory=dict)
-    #: All values that it has given to a setting without a builder.
+    #: The session objects that it has received from `getOrCreate()` or returned, by their `id`.
+    used: dict[int, SparkSession] = field(default_factory=dict)
+    #: The ids of those that did not exist before the call.
+    created: set[int] = field(default_factory=set)
+    #: The options of each call of `getOrCreate()`.
+    builders: list[Mapping[str, str]] = field(default_factory=list)
+    #: All values that it has given to each setting, apart from options that all builders have.
     assigned: dict[str, set[str | None]] = field(default_factory=dict)
-    #: The value after its first `getOrCreate()` of each setting that it has changed.
-    initial: state.Settings = field(default_factory=dict)
-    #: For a factory with `functools.cache`, what this call had set when that cache was full.
-    cached: dict[Factory, state.Settings] = field(default_factory=dict)
+    #: For a factory with `functools.cache`, what this call has set on its behalf, if known.
+    cached: dict[Factory, state.Settings | None] = field(default_factory=dict)
     #: The settings of its handler.
     settings: state.Settings = field(default_factory=dict)
+    #: The values that they would have without any factory.
+    originals: state.Settings = field(default_factory=dict)
+
+    @property
+    def options(self) -> set[str]:
+        """The settings that its builders name."""
+        return {key for each in self.builders for key in each}
+
+    def complete(
+        self, settings: state.Settings, replaced: state.Settings, originals: state.Settings
+    ) -> None:
+        """Add the final settings, the values that they replaced, and those before any factory."""
+        self.settings = settings
+        self.originals = {
+            key: originals.get(key, replaced.get(key, value)) for key, value in settings.items()
+        }
+        for key in self.options:
+            values = {each.get(key) for each in self.builders}
+            if len(values) > 1:
+                self.assigned.setdefault(key, set()).update(values - {None})
+        for key in self.assigned.keys() | (replaced.keys() - self.options):
+            self.assigned.setdefault(key, set()).add(settings[key])
 
 
 @dataclass
@@ -83,20 +103,27 @@ def inherit(
     named: Mapping[str, object],
     earlier: Sequence[FactoryRecord],
     kept: SparkSession | None,
+    *,
+    may_be_active: bool,
 ) -> Inheritance:
     """Return what a call inherits, apart from the settings that it has `named`.
 
     `earlier` has the calls on the same session and its copies. `kept` is the result of the call,
-    unless it has received that object from `getOrCreate()`.
+    unless it has received that object from `getOrCreate()`. If `may_be_active`, it can come from
+    `getActiveSession()` instead of a cache.
     """
     found = Inheritance()
     if same := [each for each in earlier if each.factory == factory]:
         found.settings.update(same[0].settings)
     else:
-        if any(kept in each.created for each in earlier):
-            earlier = [each for each in earlier if kept in each.used]
+        if creator := next((each for each in earlier if id(kept) in each.created), None):
+            earlier = [each for each in earlier if id(kept) in each.used]
+            if may_be_active:
+                found.add_candidates(creator.originals)
         for each in earlier:
             _add_record(found, each, factory, kept)
+        if kept is not None:  # a handler can have been the first to call the helper
+            found.add_candidates(state.HANDLER_OPTIONS.get(kept, {}))
     if any(map(_is_dynamic, found.candidates.get(_OVERWRITE_MODE, ()))):
         # A wrong static overwrite deletes all other partitions of a table.
         found.candidates[_OVERWRITE_MODE].add(found.settings.get(_OVERWRITE_MODE))
@@ -112,16 +139,19 @@ def _add_record(
 ) -> None:
     """Add what the call of another factory has, or may have, set on behalf of `factory`."""
     for cache, settings in record.cached.items():
-        if cache is factory and kept is not None:
+        if cache is factory and kept is not None and settings is not None:
             found.settings.update(settings)
             return
     for key, values in record.assigned.items():
         found.candidates[key] |= values
-    if kept in record.created:
-        # The helper can have returned at any time after `getOrCreate()`.
+    if id(kept) in record.created:
+        # The helper can have returned at any time after any `getOrCreate()`.
         found.settings.update(record.settings)
-        found.add_candidates(record.initial)
-    elif kept in record.used:
+        unset = {key for key in record.options if record.settings[key] is None}
+        for options in record.builders:
+            for key in record.assigned.keys() | unset:
+                found.candidates[key].add(options.get(key, record.originals[key]))
+    elif id(kept) in record.used:
         found.add_candidates({key: record.settings.get(key) for key in record.options})
 
 

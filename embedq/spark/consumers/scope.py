@@ -17,7 +17,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
@@ -60,6 +60,8 @@ class Scope:
         self.label = label
         #: Whether the handler has stopped the session while it was running.
         self.has_stopped = False
+        #: Whether it has called `getActiveSession()`.
+        self.has_read_active_session = False
         #: False once the call has ended. Its threads can outlive it.
         self.is_running = True
 
@@ -72,16 +74,20 @@ class Scope:
         self, options: Mapping[str, str], original: Callable[[], SparkSession]
     ) -> SparkSession:
         """Implement `getOrCreate()`. `original` calls PySpark's implementation."""
+        if self.handler and self.session is not None:
+            state.HANDLER_OPTIONS.setdefault(self.session, {}).update(options)
         if (session := self.copy) is None:
             return original()
         state.write_settings(session, options)
         return session
 
-    def note_setting(self, conf: RuntimeConfig, key: str) -> None:
-        """Record that a setting is about to be assigned."""
+    def assigning(self, _conf: RuntimeConfig, _key: str, /) -> AbstractContextManager[None]:
+        """Return a context manager for the assignment of a setting."""
+        return nullcontext()
 
-    def note_statement(self, session: SparkSession, statement: str) -> None:
-        """Record that an SQL statement is about to run."""
+    def executing(self, _session: SparkSession, _sql: str, /) -> AbstractContextManager[None]:
+        """Return a context manager for the execution of an SQL statement."""
+        return nullcontext()
 
 
 def current_scope() -> Scope | None:
@@ -123,8 +129,9 @@ def _current(scope: Scope | None) -> Iterator[None]:
 def activated(scope: Scope, session: SparkSession) -> Iterator[None]:
     """Enter a handler's scope. With Connect, make its session the active one of this thread."""
     wrap(ThreadPoolExecutor, "submit", _submit)
-    wrap(threading.Thread, "start", _start_thread)
-    wrap(threading.Timer, "start", _start_thread)  # OpenTelemetry gives it its own method
+    for cls in (threading.Thread, threading.Timer):  # OpenTelemetry gives each its own method
+        if hasattr(cls, "run"):  # otherwise a test has replaced the class
+            wrap(cls, "start", _start_thread)
     if is_connect(session):
         thread = type(session)._active_session  # type: ignore[attr-defined]
         before, thread.session = getattr(thread, "session", None), session
@@ -242,11 +249,13 @@ def _get_or_create(original: Callable[..., SparkSession], builder: Any) -> Spark
 
 
 def _get_active_session(original: Callable[..., Any], cls: Any) -> Any:
-    if (scope := current_scope()) is not None and scope.copy is not None:
-        return scope.copy
+    if (scope := current_scope()) is not None:
+        scope.has_read_active_session = True
+        if scope.copy is not None:
+            return scope.copy
     # `createDataFrame()` makes its session the active one of all threads.
     session = original(cls)
-    if session in state.COPIES or state.is_same(session, cls._instantiatedSession):
+    if session in state.COPIES or session == cls._instantiatedSession:  # or an alias of it
         return cls._instantiatedSession
     return session
 
@@ -254,7 +263,8 @@ def _get_active_session(original: Callable[..., Any], cls: Any) -> Any:
 def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
     statement = args[0] if args else named.get("sqlQuery")
     if (scope := _CURRENT.get()) is not None and isinstance(statement, str):
-        scope.note_statement(session, statement)
+        with scope.executing(session, statement):
+            return _query(original, session, *args, **named)
     return _query(original, session, *args, **named)
 
 
@@ -265,7 +275,7 @@ def _query(original: Callable[..., Any], session: Any, /, *args: Any, **named: A
         if session in state.RUNS:
             text = f"{scope.handler} has used the session of another isolated run"
             raise UsageError(f"{text}, which has that run's views", hint=_USE_OWN_SESSION)
-        if state.is_same(session, default_session()):
+        if session == default_session():
             _warn_about_original(scope.handler)
     return original(session, *args, **named)
 
@@ -286,15 +296,17 @@ def _to_dataframe(rdd: Any, schema: Any = None, sampleRatio: Any = None) -> Any:
 
 def _set(original: Callable[..., None], conf: RuntimeConfig, key: str, value: object) -> None:
     if (scope := _CURRENT.get()) is not None:
-        scope.note_setting(conf, key)
-    original(conf, key, value)
+        with scope.assigning(conf, key):
+            return original(conf, key, value)
+    return original(conf, key, value)
 
 
 def _select_database(
     original: Callable[..., Any], catalog: Any, /, *args: Any, **named: Any
 ) -> Any:
     if (scope := _CURRENT.get()) is not None:
-        scope.note_setting(catalog._sparkSession.conf, state.DATABASE)
+        with scope.assigning(catalog._sparkSession.conf, state.DATABASE):
+            return original(catalog, *args, **named)
     return original(catalog, *args, **named)
 
 

@@ -19,6 +19,7 @@ from embedq.spark.consumers.definitions import (
     HandlerChanges,
     Key,
     changed_keys,
+    connect_checksums,
     copy_connect_view,
     read_definitions,
     redefine,
@@ -80,10 +81,11 @@ class SharedSession:
         self._can_inspect = True
         self._has_had_calls = False
         self._common = {} if origin is None else read_definitions(session)
-        self._factory_definitions: dict[Key, Definition] = {}
+        self._factory_definitions: set[tuple[Key, Definition]] = set()
         #: The definitions that an isolated copy has from its parent, and the sandbox at that time.
         self._copied = self.definitions() if is_isolated else None
         self._sandbox = os.environ.get(TEST_DIRECTORY)
+        self._checksums = connect_checksums(session, self._copied or {}) if self._sandbox else {}
 
     def add_factory(
         self, record: FactoryRecord, inherited: state.Settings, replaced: state.Settings
@@ -98,10 +100,14 @@ class SharedSession:
         self.settings |= record.settings
         self.factories.append(record)
 
+    def is_outdated(self) -> bool:
+        """Return whether a new sandbox has begun, and the original of this copy has ended."""
+        return self._sandbox != os.environ.get(TEST_DIRECTORY) and not is_alive(self.root.session)
+
     def follow_sandbox(self) -> None:
         """In a new sandbox, give an isolated copy the definitions that the tests have changed."""
         sandbox = os.environ.get(TEST_DIRECTORY)
-        if self._parent is None or sandbox == self._sandbox:
+        if self._parent is None or sandbox == self._sandbox or not is_alive(self._parent.session):
             return
         self._parent.follow_sandbox()
         with self._lock:
@@ -115,17 +121,17 @@ class SharedSession:
         source = parent.blank_copy(is_isolated=True)
         try:
             now, own = read_definitions(source), read_definitions(self.session)
-            # Spark Connect does not reveal that a view has been replaced.
-            keys = [*{*before, *now}] if is_connect(source) else changed_keys(before, now)
-            for key in keys:
-                latest = now.get(key) or before[key]
-                is_from_factory = latest == parent._factory_definitions.get(key)
-                if is_from_factory or key in self._factory_definitions:
+            checksums = connect_checksums(source, now)
+            replaced = {key for key, _ in checksums.items() - self._checksums.items()}
+            from_own_factory = {key for key, _ in self._factory_definitions}
+            for key in {*changed_keys(before, now), *replaced} - from_own_factory:
+                if (key, now.get(key) or before[key]) in parent._factory_definitions:
                     continue
                 if is_connect(source) and key in now:
                     copy_connect_view(source, self.session, key[1])
                 else:
                     redefine(self.session, own.get(key), now.get(key))
+            self._checksums = checksums
             return now
         finally:
             state.close(source)
@@ -162,7 +168,7 @@ class SharedSession:
                 return
             for key in changed_keys(before, now):
                 if key in now:
-                    self._factory_definitions[key] = now[key]
+                    self._factory_definitions.add((key, now[key]))
                 self._handler_changes.forget(key)
                 if self._period is not None and (known := self._period.definitions) is not None:
                     known.pop(key, None)
@@ -184,7 +190,8 @@ class SharedSession:
         try:
             for key in keys:
                 default = state.effective_setting(blank, key)
-                values = {settings.get(key, default), self.settings.get(key, default)}
+                pair = (settings.get(key), self.settings.get(key))  # omitted or unset, if None
+                values = {default if value is None else value for value in pair}
                 if len(values - {None}) > 1:
                     return True
             return False

@@ -31,6 +31,8 @@ Settings = Mapping[str, str | None]
 COPIES: Final[WeakSet[SparkSession]] = WeakSet()
 #: Those of them that `isolated` has yielded.
 RUNS: Final[WeakSet[SparkSession]] = WeakSet()
+#: The builder options that handlers have applied to each session.
+HANDLER_OPTIONS: Final[WeakKeyDictionary[SparkSession, dict[str, str]]] = WeakKeyDictionary()
 #: The catalog and database that `USE` has selected. This module treats them as a setting.
 DATABASE: Final = "current database"
 #: These identify the application, and do not affect a query.
@@ -203,19 +205,16 @@ def copy(session: Any) -> SparkSession:
 
 
 def alias(session: SparkSession) -> SparkSession:
-    """Return a second Python object for a classic session, and otherwise `session`."""
+    """Return a second, equal Python object for a classic session, and otherwise `session`."""
     if is_connect(session):  # the finalizer of a second object would close the connection
         return session
-    second = object.__new__(type(session))
+    members = {
+        "__eq__": lambda self, other: vars(self) is getattr(other, "__dict__", None),
+        "__hash__": lambda _self: hash(session),
+    }
+    second: SparkSession = object.__new__(type("SparkSession", (type(session),), members))
     second.__dict__ = vars(session)
-    if session in COPIES:
-        COPIES.add(second)
     return second
-
-
-def is_same(first: SparkSession | None, second: SparkSession | None) -> bool:
-    """Return whether both are the same session or an alias of it."""
-    return getattr(first, "__dict__", first) is getattr(second, "__dict__", second)
 
 
 def template(session: SparkSession) -> SparkSession:
