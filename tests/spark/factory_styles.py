@@ -171,11 +171,14 @@ def check_connect(url):
     finally:
         spark.sql("DROP DATABASE IF EXISTS styles")
         spark.stop()
-    run = declare(Broker("styles.db"), partial(session, master=url), "isolated")
+    run = declare(Broker("styles.db"), cache(partial(session, master=url, **OPTIONS)), "isolated")
     for rows in (3, 7):  # as with a fixture that starts a session for each test
         with session(master=url) as spark, Sandbox():
             spark.range(rows).createTempView("orders")
             assert run(lambda own: own.table("orders").count()) == rows
+            assert run(read)[MODE] == "dynamic"
+    with Sandbox():
+        assert run(read)[MODE] == "dynamic"
 
 
 def check_started_sessions(settings):

@@ -2,6 +2,7 @@
 
 import json
 from functools import cache, partial
+from unittest.mock import ANY
 
 import pytest
 
@@ -124,6 +125,7 @@ def test_helper_recognizes_the_session_that_it_has_prepared(broker, spark):
     for run in [declare(broker, partial(helper)) for _ in range(2)]:
         assert run(lambda own: own in prepared)
     assert prepared == {spark}
+    assert list(prepared) == [ANY]
     assert prepared.pop().newSession() != spark
 
 

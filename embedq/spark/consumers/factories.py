@@ -64,8 +64,8 @@ class FactoryCall(Scope):
         self._default = sessions.default_session()
         if self._default is not None:
             _shared_session(self._default)
-        self._before = {each.session: state.read_settings(each.session) for each in _shared}
         self._definitions = {each: each.definitions() for each in _shared}
+        self._before = {each.session: state.read_settings(each.session) for each in _shared}
         earlier = [record for each in _shared for record in each.factories]
         self._existing = {*map(id, self._before), *(key for each in earlier for key in each.used)}
         self._record.cached = {each: {} for each in self._newly_cached()}

@@ -64,7 +64,7 @@ class SessionProvider:
             SparkFailed: This process cannot get a session anymore.
         """
         source = self._source
-        if source is not None and is_alive(source.session) and not source.is_outdated():
+        if source is not None and is_alive(source.session):
             return source
         with SESSION_LOCK:
             if self._source is None or self._source is source:  # no other thread has replaced it

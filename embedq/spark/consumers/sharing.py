@@ -25,7 +25,7 @@ from embedq.spark.consumers.definitions import (
     redefine,
 )
 from embedq.spark.consumers.inheritance import FactoryRecord
-from embedq.spark.sessions import is_alive, is_connect
+from embedq.spark.sessions import default_session, is_alive, is_connect
 from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
@@ -100,14 +100,10 @@ class SharedSession:
         self.settings |= record.settings
         self.factories.append(record)
 
-    def is_outdated(self) -> bool:
-        """Return whether a new sandbox has begun, and the original of this copy has ended."""
-        return self._sandbox != os.environ.get(TEST_DIRECTORY) and not is_alive(self.root.session)
-
     def follow_sandbox(self) -> None:
         """In a new sandbox, give an isolated copy the definitions that the tests have changed."""
         sandbox = os.environ.get(TEST_DIRECTORY)
-        if self._parent is None or sandbox == self._sandbox or not is_alive(self._parent.session):
+        if self._parent is None or sandbox == self._sandbox:
             return
         self._parent.follow_sandbox()
         with self._lock:
@@ -118,7 +114,12 @@ class SharedSession:
 
     def _update_definitions(self, parent: SharedSession, before: Definitions) -> Definitions:
         """Repeat the parent's changes, except those of factories, and return its definitions."""
-        source = parent.blank_copy(is_isolated=True)
+        if is_alive(parent.session):
+            source = parent.blank_copy(is_isolated=True)
+        elif (successor := default_session()) is not None and is_alive(successor):
+            source = state.copy(successor)  # a Connect copy outlives the session of one test
+        else:
+            return before
         try:
             now, own = read_definitions(source), read_definitions(self.session)
             checksums = connect_checksums(source, now)

@@ -208,8 +208,13 @@ def alias(session: SparkSession) -> SparkSession:
     """Return a second, equal Python object for a classic session, and otherwise `session`."""
     if is_connect(session):  # the finalizer of a second object would close the connection
         return session
+
+    def equals(self: object, other: object) -> Any:
+        return vars(self) is vars(other) if isinstance(other, type(session)) else NotImplemented
+
     members = {
-        "__eq__": lambda self, other: vars(self) is getattr(other, "__dict__", None),
+        "__module__": type(session).__module__,
+        "__eq__": equals,
         "__hash__": lambda _self: hash(session),
     }
     second: SparkSession = object.__new__(type("SparkSession", (type(session),), members))
