@@ -19,13 +19,10 @@ def wrap(
 ) -> None:
     """Replace a method with `wrapper`, whose first argument is the original method.
 
-    An inherited method is replaced in the class that defines it. A mock is left unchanged, and so
-    is a method that already has a wrapper, even below those of other libraries.
+    A mock is left unchanged, and so is a method that already has a wrapper, even in a base class
+    or below the wrappers of other libraries.
     """
-    owner = next((base for base in getattr(cls, "__mro__", ()) if name in vars(base)), None)
-    if owner is None:
-        return
-    member = vars(owner)[name]
+    member: Any = inspect.getattr_static(cls, name, None)  # gevent's `Thread` inherits its methods
     if not hasattr(member, "__get__") or _is_wrapper(inspect.unwrap(member, stop=_is_wrapper)):
         return
 
@@ -40,7 +37,7 @@ def wrap(
         return wrapper(original, *args, **kwargs)
 
     _wrappers.add(method)
-    setattr(owner, name, classmethod(method) if is_class_method else method)
+    setattr(cls, name, classmethod(method) if is_class_method else method)
 
 
 def _is_wrapper(member: object) -> bool:
