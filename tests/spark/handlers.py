@@ -17,6 +17,7 @@ WAIT_S = 4 * TIMEOUT_S
 def first_factories(spark):
     """Make the factories of the block the first of a session, and restore it afterwards."""
     from embedq.spark.consumers import definitions, factories, provider, state
+    from embedq.spark.sessions import set_active
 
     before, defined = state.read_settings(spark), definitions.read_definitions(spark)
     state.HANDLER_OPTIONS.clear()
@@ -27,6 +28,7 @@ def first_factories(spark):
         ):
             yield
     finally:
+        set_active(spark)  # a sandbox calls factories on this thread, which can activate a copy
         state.write_settings(spark, state.changed_settings(before, state.read_settings(spark)))
         spark.catalog.clearCache()
         for key, each in definitions.read_definitions(spark).items():
