@@ -7,7 +7,8 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
-from itertools import islice
+from functools import partial
+from itertools import islice, takewhile
 from typing import Final, Protocol, TypeVar
 
 import msgspec
@@ -537,7 +538,7 @@ def redrive_dead_letters(
     skipped: list[tuple[int, int]] = []
 
     def batches() -> Batches:
-        for rows in _batches(engine, queue, selection):
+        for rows in _redrive_batches(engine, queue, selection):
             task = RedriveTask(engine, queue, rows)
             task.op.by_operator = True
             task.op.reopen, task.op.repeat = selection.reopen, selection.repeat
@@ -623,6 +624,39 @@ def purge_dead_letters(
         "purged", queue=queue.name, group=selection.group, what="dead letters", count=removed
     )
     return removed
+
+
+def _redrive_batches(
+    engine: Core, queue: QueueState, selection: DeadLetterFilter
+) -> Iterator[list[DeadRow]]:
+    """Return batches in put order, unless the selection has explicit ids or a parent job."""
+    if selection.ids:
+        return _batches(engine, queue, selection)
+    started = engine.now_ms()
+    rows = selection.select(engine.store, queue, engine.ids)
+    rows = takewhile(lambda row: row.died <= started, rows)
+    letters = sorted((row.seq, row.id, len(row.body)) for row in rows)
+    seqs = [seq for seq, _, _ in letters]
+    if engine.store.query(partial(queries.any_has_children, seqs=seqs)):
+        # In the order of failure, a child precedes its parent and can reopen the parent's wait.
+        return _batches(engine, queue, selection)
+    reads = (partial(queries.dead_in_put_order, ids=ids) for ids in _batch_ids(letters))
+    return (batch for read in reads if (batch := engine.store.query(read)))
+
+
+def _batch_ids(letters: list[tuple[int, int, int]]) -> Iterator[list[int]]:
+    """Divide sorted (seq, id, body size) into batches. The letters of a message share a batch."""
+    ids: list[int] = []
+    size = previous_seq = 0
+    for seq, dead_id, body_size in letters:
+        if seq != previous_seq and (len(ids) >= DEAD_LETTER_BATCH or size >= _BATCH_BYTES):
+            yield ids
+            ids, size = [], 0
+        ids.append(dead_id)
+        size += body_size
+        previous_seq = seq
+    if ids:
+        yield ids
 
 
 def _batches(

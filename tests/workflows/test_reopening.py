@@ -281,6 +281,24 @@ def test_redriven_child_reopens_its_wait(app, box, kind, together):
     assert handle.result() == 2
 
 
+def test_redrive_of_a_queue_moves_a_child_before_its_parent(app, box):
+    service = Service(failures=1)
+
+    @app.job(name="child", queue="shared", retry=ONCE)
+    def child():
+        return service()
+
+    @app.job(name="parent", queue="shared", retry=ONCE)
+    def parent():
+        with suppress(JobFailed):
+            return gather("work", [child.call()])
+        raise Reject("the work has failed")
+
+    handle = failed(box, parent.enqueue())
+    assert len(app.queue("shared").dead.redrive()) == 2
+    assert handle.result() == [2]
+
+
 def test_redriven_loser_does_not_reopen_first(app, box):
     service = Service(failures=1)
     late = app.job(lambda: sleep("work", "1m") or service(), name="late", retry=ONCE)

@@ -281,6 +281,19 @@ def dead_letter(connection: Connection, seq: int, group: int) -> DeadRow | None:
     return None if row is None else DeadRow._make(row)
 
 
+def dead_in_put_order(connection: Connection, ids: list[int]) -> list[DeadRow]:
+    """Return the dead letters with `ids` that still exist, ordered by their messages."""
+    query = f"SELECT {sql.DEAD_COLUMNS} FROM dead WHERE {among('id')}"
+    rows = map(DeadRow._make, connection.execute(query, (str(ids),)))
+    return sorted(rows, key=lambda row: (row.seq, row.id))
+
+
+def any_has_children(connection: Connection, seqs: list[int]) -> bool:
+    """Return whether one of the messages is a job that has started child jobs."""
+    query = f"SELECT count(*) FROM job_wait WHERE {among('seq')} AND total>0"
+    return bool(connection.execute(query, (str(seqs),)).fetchone()[0])
+
+
 def related_dead_letters(connection: Connection, seqs: list[int], ids: list[int]) -> list[DeadRow]:
     """Return the dead letters of some messages, except those with `ids`."""
     condition = f"{among('seq')} AND NOT {among('+id')}"
