@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+import msgspec
+
 from embedq.broker.batching import Batches, run_batches, seq_ranges
 from embedq.broker.call_records import current_call, with_record
 from embedq.broker.core import (
@@ -20,6 +22,7 @@ from embedq.broker.offsets import advance_offset
 from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.headers import decode_headers
 from embedq.lifecycle import Reason
 from embedq.storage.ops import Cancel, Op, PruneSettled
 from embedq.storage.rows import REDRIVEN_FROM, Stored
@@ -95,8 +98,7 @@ class DropOldestTask(CancelTask):
         letters: list[Task] = []
         count = 0
         for row in _oldest_unleased(engine, queue, excess, keep):
-            is_redriven = REDRIVEN_FROM.encode() in (row.headers or b"")
-            waiting = engine.store.unsettled(row.seq) if is_redriven else ()
+            waiting = engine.store.unsettled(row.seq) if _is_redriven(row) else ()
             if groups := [each for each in consumer_groups if each.id in waiting]:
                 letters += [SettleByIdTask(engine, each, row.seq, dropped) for each in groups]
             elif count < added:
@@ -120,6 +122,15 @@ class DropOldestTask(CancelTask):
         """Apply both."""
         super().apply()
         self._letters.apply()
+
+
+def _is_redriven(row: Stored) -> bool:
+    if row.headers is None or REDRIVEN_FROM.encode() not in row.headers:
+        return False
+    try:
+        return REDRIVEN_FROM in decode_headers(row.headers)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return True  # Corrupt headers must neither fail the put nor lose a redriven message.
 
 
 def _oldest_unleased(

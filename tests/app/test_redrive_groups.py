@@ -263,6 +263,16 @@ def test_full_queue_returns_redriven_messages_to_the_dead_letters(location, role
         assert (queue.stats().stored, queue.stats().dead) == (0, 4)
 
 
+def test_full_queue_deletes_a_message_whose_header_resembles_that_of_a_redrive(location):
+    with Broker(location) as broker:
+        queue = broker.queue("orders", int, max_length=1, when_full="drop_oldest")
+        queue.group("default", start="beginning")
+        queue.put(1, headers={"x-redriven-from-sqs": "yes"})
+        queue.put(2, headers={"note": "redriven-from"})
+        queue.put(3)
+        assert (drain(queue, "default"), len(queue.dead)) == ([3], 0)
+
+
 def test_lowered_max_length_drops_the_whole_excess(broker):
     queue = broker.queue("orders", int)
     queue.put_many(range(2 * PURGE_BATCH))
