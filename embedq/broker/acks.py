@@ -60,9 +60,8 @@ class SettleTask(Task):
         if len(self._valid) != len(leases):
             self.stale = [lease for lease in leases if table.get(lease.seq) is not lease]
         if self._group.has_successors and self.releases_successors:
-            self._successors = self._group.successors_of(self._valid)
-            for lease in self._successors:  # each is indexed when it becomes the first of its key
-                del table[lease.seq]
+            # Each is indexed when it becomes the first of its key.
+            self._successors = self._group.remove_successors(self._valid)
             self._valid = [lease for lease in self._valid if lease.is_held]
         for lease in self._valid:
             del table[lease.seq]

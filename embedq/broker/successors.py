@@ -71,6 +71,7 @@ class LeaseSuccessorsTask(ClaimTask):
                 for each in _find_successors(engine, group, KeyHead(seq, counter, seq), limit):
                     found[each] = Entry(key=group.leases[seq].key)
                     group.has_successors = True
+                    group.leased_by_key = None
         group.index.discard_many(list(found))  # those that were delayed may still be dormant
         return self._start_deliveries([], list(found.items()), engine.now_ms())
 

@@ -2,6 +2,7 @@
 
 A pause is the longest put of another thread. Its CPU time is that of the whole process during the
 put, which does not include the work of a PostgreSQL server. Commits are not synced.
+A failed batch has 500 or 5,000 ordering keys. It is one commit, so its expected ratio is 10.
 The memory of a start is read from /proc, so that case needs Linux.
 """
 
@@ -24,9 +25,9 @@ from benchmarks import postgres_server
 from benchmarks.measure import TIMEOUT_S, Case, Run, wait_until
 from embedq import Broker
 from embedq.broker.core import StoreOnlyTask
-from embedq.broker.dispositions import ACK, Disposition
+from embedq.broker.dispositions import ACK, Disposition, Nack
 from embedq.broker.host import open_engine
-from embedq.broker.state import QueueState
+from embedq.broker.state import Lease, QueueState
 from embedq.message import Draft
 from embedq.storage.ops import Op, Transaction
 
@@ -34,6 +35,7 @@ SIZES = {"small": 100_000, "large": 1_000_000}
 _BATCH, _SQL_BATCH = 1000, 50_000
 _DAY_MS = 86_400_000
 _RARE_QUEUES = 60
+_ROWS_PER_BATCH_KEY = 200
 _STARTS = 3
 #: Prints the time and the memory that a start needs until a new job has run, and then exits.
 _START = """
@@ -176,6 +178,18 @@ class _Host:
         self.store_results("retired", count)
         return partial(self.engine.admin.delete_queue, "retired")
 
+    def failed_batch(self, count: int) -> Callable[[], object]:
+        """Fail a `batch_per_key` batch that has two messages of each ordering key."""
+        engine, keys = self.engine, max(1, count // _ROWS_PER_BATCH_KEY)
+        self.store("keyed", 2 * keys, lambda number: Draft(b"x", ordering_key=str(number % keys)))
+        group = engine.group(engine.queue("keyed"))
+        batch: list[Lease] = []
+        while heads := engine.claim(group, _BATCH):
+            tails = [(lease.seq, lease.counter, 1) for lease in heads]
+            batch += heads
+            batch += engine.settle_and_claim(group, (), _BATCH, tails=tails).leases
+        return partial(engine.settle, [(lease, Nack(None, 60.0)) for lease in batch])
+
     def longest_put_ms(self, step: Callable[[], object]) -> tuple[float, float]:
         """Put once per millisecond during `step`. Return the longest time and CPU time."""
         put, done = partial(self.engine.put, self.engine.queue("other")), threading.Event()
@@ -246,7 +260,7 @@ def both_sizes(case: str, store: str, measure: Measure, run: Run) -> dict[str, f
     return results
 
 
-_PAUSES = ("history", "purge", "message expiry", "result expiry", "deletion")
+_PAUSES = ("history", "purge", "message expiry", "result expiry", "deletion", "failed batch")
 _MEASURES: dict[str, Measure] = {name: partial(pause, name) for name in _PAUSES} | {"start": start}
 CASES: dict[str, Case] = {
     f"{store}, {name}": partial(both_sizes, f"{store}, {name}", store, measure)
