@@ -24,6 +24,7 @@ from embedq.broker.state import GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.storage.ops import Fail, MoveToDead, Op, ToTail
+from embedq.storage.read.sessions import parent_or_self
 from embedq.support.log_entries import LogEntry
 
 #: The longest time for which the isolation of suspects makes other messages wait for one lease.
@@ -309,10 +310,13 @@ def _delaying_group(engine: Core, group: GroupState, suspect: int | None) -> lis
 
 
 def _crashes(engine: Core, group: GroupState, seq: int, entry: Entry) -> set[int | None]:
-    """Return the sessions that have died while they held a message."""
+    """Return the sessions that have died while they held a message, or their recorded parents."""
     if entry.crashed_sessions is None:
         rows = (row for row in engine.store.deliveries(seq) if row.group == group.id)
-        entry.crashed_sessions = {r.session for r in rows if r.outcome in {None, Outcome.CRASHED}}
+        sessions = {row.session for row in rows if row.outcome in {None, Outcome.CRASHED}}
+        entry.crashed_sessions = engine.store.query(
+            lambda db: {parent_or_self(db, session) for session in sessions}
+        )
     return entry.crashed_sessions
 
 

@@ -252,6 +252,8 @@ SESSION_FIND = "SELECT id,requests FROM session WHERE token=?"
 SESSIONS_CLOSED = "SELECT id FROM session WHERE token IS NULL AND epoch<?"
 SESSIONS_NAMED = "SELECT DISTINCT session FROM delivery WHERE session IS NOT NULL"
 SESSION_NAME = "SELECT id,name FROM session WHERE id=?"
+#: Prefix of the meta key that holds a session's parent; see `OpenSession`.
+PARENT = "parent:"
 #: Crash reports of earlier hosts. ";" is the character after ":".
 #: Prefix of the meta keys "<group>:<seq>:<attempt>" of interrupted attempts that await events.
 UNREPORTED = "unreported:"

@@ -14,7 +14,8 @@ from embedq.broker.jobs.result_waits import report_wait
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.retries import MAX_DELAY_S, CrashTask, delaying_leases
 from embedq.clock import VirtualClock
-from embedq.storage.ops import OpenSession
+from embedq.storage.ops import CloseSession, OpenSession, RemoveSessions
+from embedq.storage.read.sessions import parent_or_self
 from tests.broker.support import die, seqs, wait
 
 CAUSE = ErrorInfo("SIGKILL", "the worker crashed")
@@ -48,8 +49,8 @@ class Host:
     def claim(self, name, limit=1, session=None):
         return self.engine.claim(self.group(name), limit, session=session)
 
-    def session(self, token=None):
-        op = OpenSession("client", self.engine.now_ms(), token)
+    def session(self, token=None, parent=None):
+        op = OpenSession("client", self.engine.now_ms(), token, parent=parent)
         self.engine.writer.run(ExclusiveOpsTask([op]))
         return op.id
 
@@ -100,6 +101,33 @@ def test_suspects_of_different_crashes_run_together(host):
     host.crash_twice("a")
     host.crash_twice("b")
     assert seqs(host.claim("a") + host.claim("b")) == [1, 2]
+
+
+@pytest.mark.parametrize(("second_parent", "claimed"), [(b"one", [1]), (b"other", [1, 2])])
+def test_workers_of_one_parent_are_one_crash(host, second_parent, claimed):
+    for name, parent in (("a", b"one"), ("b", second_parent)):
+        host.session(parent)
+        host.put(name)
+        for _ in range(2):
+            host.crash(*host.claim(name, 1, host.session(parent=parent)))
+    host.restart()
+    assert seqs(host.claim("a") + host.claim("b")) == claimed
+
+
+def test_parent_is_kept_only_for_a_crashed_session_with_deliveries(host):
+    def linked_after(*ops):
+        host.engine.writer.run(ExclusiveOpsTask(ops))
+        return host.engine.store.query(
+            lambda db: [each for each in workers if parent_or_self(db, each) != each]
+        )
+
+    crashed, closed, idle = workers = [host.session(parent=host.engine.session) for _ in range(3)]
+    for session in (crashed, closed):
+        host.put("a")
+        host.engine.ack(*host.claim("a", 1, session))
+    crashes = [CloseSession(session, is_crash=True) for session in (crashed, idle)]
+    assert linked_after(CloseSession(closed), *crashes) == [crashed]
+    assert linked_after(RemoveSessions([crashed])) == []
 
 
 def test_last_chance_in_a_client_is_isolated_after_a_failover(host):

@@ -351,7 +351,7 @@ def client_requests(d):
     engine = d.engine
     queue, _ = yield from _around(d, "client")
     state, now = engine.queue("client"), engine.now_ms()
-    opened = ops.OpenSession("client", now, bytes(16), awaited=True)
+    opened = ops.OpenSession("client", now, bytes(16), awaited=True, parent=engine.session)
     engine.writer.run(ExclusiveOpsTask([opened]))
     log = idempotence.RequestLog(opened.id)
     plain = idempotence.IdempotentPuts(engine)
@@ -375,6 +375,7 @@ def client_requests(d):
         call_records.current_call.reset(token)
     for op in (
         ops.StopAwaiting(opened.id),
+        ops.UnlinkParent(opened.id),
         ops.CloseSession(opened.id),
         ops.RemoveSessions([opened.id]),
     ):

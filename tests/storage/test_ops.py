@@ -23,6 +23,8 @@ NOT_MODELLED |= {ops.SaveJobSignatures}
 NOT_MODELLED |= {kind for kind in KINDS if kind.__module__ == ops.workflows.__name__}
 #: It has no history of queues and jobs, and no imported dead letters.
 NOT_MODELLED |= {ops.AddHistory, ops.AddDeadLetters}
+#: It has no parents of sessions.
+NOT_MODELLED |= {ops.UnlinkParent}
 ORACLE_KINDS = [kind for kind in KINDS if kind not in NOT_MODELLED]
 
 

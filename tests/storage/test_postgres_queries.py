@@ -150,7 +150,7 @@ def fill(sandbox):
             SaveOutboxKeys("a", now + 1, [outbox.OutboxMessage("b", draft(b""), False)], None),
             ReleaseOutboxKeys(["a"]),
             *(SaveOutboxReport(outbox.OutboxStatus(name, now)) for name in "aB"),
-            OpenSession(TEXT, now, b"token", awaited=True),
+            OpenSession(TEXT, now, b"token", awaited=True, parent=1),
         ]
     )
     return engine
@@ -207,7 +207,7 @@ def arguments_of(engine):
         "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
         "letter": [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)],
         "message": [each for seq in seqs if (each := blockers.waiting_message(db, seq))],
-        "record": jobs.schedules(db),
+        "record": jobs.schedules(db), "session": [None, *range(1, 6)],
         "statement": [statements.RANGE], "parameters": [(id_, 0, 99) for id_ in queue_ids],
         "selection": [
             *(JobFilter(state) for state in (None, *jobs.STATES)),

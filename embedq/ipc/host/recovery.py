@@ -38,7 +38,7 @@ from embedq.ipc.progress.table import RECORD_SUFFIXES, SUFFIX, Progress, owner_p
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, REPORTED_SLOT, WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
-from embedq.storage.ops import CloseSession, OpenSession, StopAwaiting
+from embedq.storage.ops import CloseSession, OpenSession, StopAwaiting, UnlinkParent
 from embedq.storage.rows import CrashReport, DeliveryRow
 
 if TYPE_CHECKING:
@@ -239,6 +239,9 @@ class SessionCleanup:
         crash = CrashReport(pid=session.pid or None)
         if report is not None:
             crash = crash._replace(code=report.code, fatal=report.fatal, frames=report.frames)
+            # The parent has survived. Record that before a claim can see the suspects.
+            with suppress(EmbedqError):  # a failure must not prevent the settlement
+                await self._engine.arun(ExclusiveOpsTask([UnlinkParent(session.id)]))
         cause = describe_crash(crash, "worker")
         if report is not None and report.killed_for == KILLED_FOR_TIMEOUT:
             cause = timeout_error(report.timeout_s)
@@ -256,7 +259,7 @@ class SessionCleanup:
                 )
         started, released = recovered or orphans.summary()
         self._remove_progress_table(session)
-        await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id)]))
+        await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id, is_crash=True)]))
         if report is not None and report.in_order and not started:
             return  # a clean exit whose Bye frame the host did not read in time
         self._engine.events.emit(

@@ -161,6 +161,7 @@ class SessionManager:
     ) -> None:
         now = self._engine.now_ms()
         op = OpenSession(hello.name, now, hello.session, awaited=hello.marks is None)
+        op.parent = self._engine.session if hello.boss == self._own_token else hello.boss
         try:
             await self._engine.arun(ExclusiveOpsTask([op]))
         except EmbedqError as error:

@@ -72,7 +72,7 @@ class HostTracker(MemoryProgress):
     def _open_session(self) -> int:
         engine, token = self._engine, HOST_TOKEN_PREFIX + os.urandom(8)
         table = ProgressTable.create(runtime_dir.create_progress_dir(engine.path), token)
-        opened = OpenSession(f"host-{os.getpid()}", engine.now_ms(), token)
+        opened = OpenSession(f"host-{os.getpid()}", engine.now_ms(), token, parent=engine.session)
         try:
             table.persist(engine.store.epoch)
             engine.writer.run(ExclusiveOpsTask([opened]))

@@ -60,6 +60,7 @@ from embedq.storage.ops.sessions import (
     RemoveSessions,
     SavePutResults,
     StopAwaiting,
+    UnlinkParent,
     decode_put_results,
     encode_put_results,
     plain_put_result,

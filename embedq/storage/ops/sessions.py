@@ -33,6 +33,9 @@ class OpenSession(Op, msgspec.Struct):
     `awaited` makes the next host wait for the client, which has no progress table by which that
     host could find it. Expired tokens are cleared first. Result: the session `id`, and the
     `requests` that `SavePutResults` last stored.
+
+    `parent` is the id or token of another session, whose crash can also end this one. The
+    deliveries of both count as one crash, unless `UnlinkParent` has run.
     """
 
     name: str
@@ -41,8 +44,18 @@ class OpenSession(Op, msgspec.Struct):
     id: int = 0
     requests: bytes = b""
     awaited: bool = False
+    parent: int | bytes | None = None
 
     def execute(self, tx: Transaction) -> None:
+        self._open(tx)
+        parent = self.parent
+        if isinstance(parent, bytes):
+            found = tx.execute(sql.SESSION_FIND, (parent,)).fetchone()
+            parent = None if found is None else found[0]
+        if parent is not None:
+            tx.execute(sql.META_SET, (f"{sql.PARENT}{self.id}", parent))
+
+    def _open(self, tx: Transaction) -> None:
         self.requests = b""
         tx.session_names.clear()
         tx.execute(_APPLY_RESULTS)
@@ -57,6 +70,15 @@ class OpenSession(Op, msgspec.Struct):
         row = (tx.last_session, *values, self.token)
         self.id = tx.last_session = tx.execute(SESSION_ADD, row).lastrowid or 0
         tx.unused_sessions.add(self.id)
+
+
+class UnlinkParent(Op, msgspec.Struct):
+    """Delete the record of a session's parent, if it has one."""
+
+    session: int
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(sql.META_DELETE, (f"{sql.PARENT}{self.session}",))
 
 
 SESSION_STOP_AWAITING = "UPDATE session SET awaited=FALSE WHERE id=?"
@@ -79,11 +101,14 @@ class CloseSession(Op, msgspec.Struct):
     """Close a session. If it had deliveries, its name is kept for the delivery history."""
 
     session: int
+    is_crash: bool = False
 
     def execute(self, tx: Transaction) -> None:
         remove = self.session in tx.unused_sessions
         tx.unused_sessions.discard(self.session)
         tx.execute(SESSION_REMOVE if remove else SESSION_CLOSE, (self.session,))
+        if remove or not self.is_crash:
+            UnlinkParent(self.session).execute(tx)
 
 
 SESSION_REMOVE_ENDED = "DELETE FROM session WHERE id=? AND token IS NULL AND epoch<?"
@@ -96,8 +121,11 @@ class RemoveSessions(Op, msgspec.Struct):
     removed: int = 0
 
     def execute(self, tx: Transaction) -> None:
-        rows = [(id_, tx.epoch) for id_ in self.sessions]
-        self.removed = sum(tx.execute(SESSION_REMOVE_ENDED, row).rowcount for row in rows)
+        self.removed = 0
+        for session in self.sessions:
+            if tx.execute(SESSION_REMOVE_ENDED, (session, tx.epoch)).rowcount:
+                UnlinkParent(session).execute(tx)
+                self.removed += 1
 
 
 #: PostgreSQL appends the results to a log, which must be applied before a session is opened.

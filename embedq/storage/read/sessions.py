@@ -1,7 +1,8 @@
-"""The query for the client sessions that a new host waits for."""
+"""Queries for the sessions that a new host waits for, and for the parent of a session."""
 
 from embedq.storage.database import Connection
 from embedq.storage.dialect import has_type
+from embedq.storage.statements import META_GET, PARENT
 
 
 def awaited_sessions(connection: Connection) -> dict[int, bytes]:
@@ -11,3 +12,9 @@ def awaited_sessions(connection: Connection) -> dict[int, bytes]:
         f"WHERE token IS NOT NULL AND awaited AND {has_type('token', 'blob')}"
     )
     return dict(rows)
+
+
+def parent_or_self(connection: Connection, session: int | None) -> int | None:
+    """Return the recorded parent of a session, or the session itself if it has none."""
+    row = connection.execute(META_GET, (f"{PARENT}{session}",)).fetchone()
+    return session if row is None else row[0]
