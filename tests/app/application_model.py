@@ -7,13 +7,15 @@ and the features, so they are the same on each store and in each role.
 This module does not need pytest, so that a subprocess can run it on an earlier release.
 """
 
+import itertools
 import json
 import logging
 import random
 import re
+import string
 import threading
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +23,7 @@ from typing import NamedTuple
 
 from click.testing import CliRunner
 
-from embedq import Broker, Reject, Retry, RetryPolicy
+from embedq import Batch, Broker, Reject, Retry, RetryPolicy
 from embedq.cli.program import program
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -30,13 +32,20 @@ from tests.processes import TIMEOUT_S
 #: redrive: redrives of dead letters.
 #: backlog: first groups in any order, imports, and `get --no-ack` for a group that does not exist.
 #: retry: a `RetryPolicy` on the queue or a consumer.
-FEATURES = frozenset({"redrive", "backlog", "retry"})
+#: keys: ordering keys.
+#: batches: consumers with `batch`, `batch_per_key` and `linger`.
+#: changes: a new `RetryPolicy` for the queue while its handlers are running.
+FEATURES = frozenset({"redrive", "backlog", "retry", "keys", "batches", "changes"})
 QUEUE = "orders"
 GROUPS = ("default", "billing", "mail", "audit", "search")
 DEFAULT_LIMIT = 5
 LIMITS = (1, 2, 3, 4, 6, 7)
 #: More attempts than any limit allows.
 ALWAYS = 99
+MAX_CONCURRENCY = 3
+#: How long handlers stay blocked, so that a call beyond `concurrency` can start. On a slow machine
+#: a step can miss that fault, but it cannot report a false one.
+OVERLAP_S = 0.05
 
 
 class Mismatch(AssertionError):
@@ -94,12 +103,15 @@ class Policy(NamedTuple):
 class Message:
     body: int
     limit: int | None
+    key: str | None
     #: The groups that have not settled the message, with the attempts that each has used.
     waiting: dict[str, int] = field(default_factory=dict)
     #: The groups that started after the message because of start="auto".
     skipped_by: set[str] = field(default_factory=set)
     #: The groups that did not receive the message because it is the redrive of other groups.
     excluded: set[str] = field(default_factory=set)
+    #: Increases in put order. A redrive puts a new message.
+    number: int = field(default_factory=itertools.count().__next__)
 
 
 @dataclass(eq=False)
@@ -128,13 +140,15 @@ class Model:
         self.consumed = set()
         #: The groups that only an import or a reading command has named.
         self.implied = set()
+        #: The ordering keys of imported dead letters, whose order the rules do not define.
+        self.unordered_keys = set()
 
     @property
     def has_started(self):
         return bool(self.consumed)
 
-    def put(self, body, limit):
-        self.messages.append(Message(body, limit, dict.fromkeys(self.groups, 0)))
+    def put(self, body, limit, key):
+        self.messages.append(Message(body, limit, key, dict.fromkeys(self.groups, 0)))
 
     def imply_group(self, name):
         if name not in self.groups:
@@ -182,6 +196,13 @@ class Model:
     def waiting(self, group):
         return [message for message in self.messages if group in message.waiting]
 
+    def ready(self, group):
+        """Return the waiting messages that are not behind another one of their ordering key."""
+        first = {}
+        for message in self.waiting(group):
+            first.setdefault(message.key or message, message)
+        return list(first.values())
+
     def consume(self, group, failures, *, gives_up, last_attempt=ALWAYS):
         """Deliver the waiting messages of a group, and return the expected calls."""
         calls = []
@@ -211,14 +232,16 @@ class Model:
 
     def redrive(self, letters):
         self.dead = [letter for letter in self.dead if letter not in letters]
-        for old in dict.fromkeys(letter.message for letter in letters):
+        for old in sorted({letter.message for letter in letters}, key=lambda each: each.number):
             of_message = [letter for letter in letters if letter.message is old]
             if any(letter.is_for_all_groups for letter in of_message):
-                self.put(old.body, old.limit)
+                self.put(old.body, old.limit, old.key)
             else:
                 waiting = {each.group: 0 for each in of_message}
                 excluded = self.groups.keys() - waiting.keys()
-                self.messages.append(Message(old.body, old.limit, waiting, excluded=excluded))
+                self.messages.append(
+                    Message(old.body, old.limit, old.key, waiting, excluded=excluded)
+                )
 
     def is_redrive_defined(self, letters):
         """Return whether the rules say which groups receive these dead letters.
@@ -236,10 +259,12 @@ class Model:
         """Return the model of a new database that has imported the exports of this one."""
         model = Model()
         for message in self.messages:
-            model.put(message.body, message.limit)
+            model.put(message.body, message.limit, message.key)
         for group in filter(None, (letter.group for letter in self.dead)):
             model.imply_group(group)
         model.dead = [replace(letter, is_imported=True) for letter in self.dead]
+        dead_keys = {letter.message.key for letter in self.dead if letter.message.key}
+        model.unordered_keys = self.unordered_keys | dead_keys
         return model
 
 
@@ -261,11 +286,14 @@ class Warnings(logging.Handler):
 class Program:
     """One run of the application, from `Broker()` to `stop()`."""
 
-    def __init__(self, database, role, failures):
+    def __init__(self, database, role, failures, keys):
         self.broker = Broker(database, role=role, durability="normal")
         self.failures = failures
+        self.keys = keys
         self.queue = None
         self.queue_policy = None
+        #: The policy of the call that returned `queue`. A consumer keeps it as its own.
+        self.object_policy = None
         #: The groups that have a consumer, each with the consumer's own policy or None.
         self.consumers = {}
         self.is_running = False
@@ -273,9 +301,68 @@ class Program:
         #: Handlers wait in this attempt until `may_continue` is set.
         self.blocked_attempt = None
         self.may_continue = threading.Event()
+        self.lock = threading.Lock()
+        #: By group, the number of running calls.
+        self.running = Counter()
+        #: Describes each call that exceeded an option of its consumer.
+        self.violations = []
+        self.has_violation = threading.Event()
 
     def policy(self, group):
         return self.consumers[group] or self.queue_policy
+
+    def add_consumer(self, group, policy, options):
+        def handle_one(body: int, delivery):
+            with self.count_call(group, options, [body]):
+                self.handle(group, body, delivery)
+
+        def handle_many(batch: Batch[int]):
+            with self.count_call(group, options, batch):
+                self.handle_batch(group, batch)
+
+        register = self.queue.consumer(
+            **given(group=group, retry=policy and policy.build()), **options
+        )
+        register(handle_many if "batch" in options else handle_one)
+        self.consumers[group] = policy or self.object_policy
+
+    @contextmanager
+    def count_call(self, group, options, bodies):
+        """Count a call as running, and record the options that it exceeds."""
+        per_key = Counter(self.keys[body] for body in bodies if self.keys[body])
+        with self.lock:
+            self.running[group] += 1
+            reached = {
+                "concurrency": self.running[group],
+                "batch": len(bodies),
+                "batch_per_key": max(per_key.values(), default=0),
+            }
+        for name, value in reached.items():
+            if value > (limit := options.get(name, 1)):
+                self.violations.append(
+                    f"peak {name} of {group!r}: {value}, expected at most {limit}"
+                )
+                self.has_violation.set()
+        try:
+            yield
+        finally:
+            with self.lock:
+                self.running[group] -= 1
+
+    def handle_batch(self, group, batch):
+        """Give each message its own outcome, because timing decides which ones share a batch."""
+        failed_keys = set()
+        for index, body in enumerate(batch):
+            key = self.keys[body]
+            if key is not None and key in failed_keys:
+                continue  # The message must return behind the failed one, in the same attempt.
+            try:
+                self.handle(group, body, batch.deliveries[index])
+            except Reject:
+                batch.reject(index)
+            except (Retry, ConnectionError, ValueError) as error:
+                batch.fail(index, error)
+                failed_keys.add(key)
 
     def handle(self, group, body, delivery):
         self.calls.append(Call(group, body, delivery.attempt))
@@ -328,6 +415,8 @@ class Scenario:
         self.steps = []
         self.model = Model()
         self.failures = {}
+        #: The ordering key of each body, or None.
+        self.keys = {}
         self.last_body = 0
         self.warnings = Warnings()
         self.host = ExitStack()
@@ -387,6 +476,8 @@ class Scenario:
         self.open()
         self.declare_groups_and_consumers()
         self.start()
+        if "changes" in self.features and self.chance(0.4):
+            self.change_policy()
         self.put()
         self.some_of(
             [self.put, self.put, self.redrive, self.redrive, self.repair, self.read], 1, 5
@@ -438,10 +529,10 @@ class Scenario:
         self.steps.append(
             f"  queue = broker.queue({arguments(QUEUE, max_attempts=limit, retry=policy)})"
         )
-        self.program = Program(self.database, self.role, self.failures)
+        self.program = Program(self.database, self.role, self.failures, self.keys)
         options = given(max_attempts=limit, retry=policy and policy.build())
         self.program.queue = self.program.broker.queue(QUEUE, int, **options)
-        self.program.queue_policy = policy
+        self.program.queue_policy = self.program.object_policy = policy
         self.model.queue_limit = limit or policy_limit or self.model.queue_limit
 
     def declare_groups_and_consumers(self):
@@ -475,6 +566,7 @@ class Scenario:
         if self.chance(0.5):
             self.steps.append(f"  queue = broker.queue({QUEUE!r})")
             self.program.queue = self.program.broker.queue(QUEUE, int)
+            self.program.object_policy = None
 
     def declare_group(self, name, start=None):
         model = self.model
@@ -484,16 +576,47 @@ class Scenario:
             is_left_out = name in model.groups and "backlog" not in self.features
             if is_left_out:
                 return
+        is_last_recipient = any(each.waiting.keys() == {name} for each in model.messages)
+        if start == "end" and model.has_started and name in model.implied and is_last_recipient:
+            return  # Maintenance would delete the skipped messages at an unknown time.
         self.steps.append(f"  queue.group({arguments(name, start=start)})")
         self.program.queue.group(name, start=start)
         model.add_group(name, start)
 
     def declare_consumer(self, group):
         policy = self.random_policy(0.5)
-        self.steps.append(f"  @queue.consumer({arguments(group=group, retry=policy)})")
-        options = given(group=group, retry=policy and policy.build())
-        self.program.queue.consumer(**options)(partial(self.program.handle, group))
-        self.program.consumers[group] = policy
+        options = {}
+        if self.features & {"keys", "changes"} and self.chance(0.5):
+            options["concurrency"] = self.random.randint(2, MAX_CONCURRENCY)
+        if "batches" in self.features and self.chance(0.4):
+            options["batch"] = size = self.random.randint(2, 4)
+            options["batch_per_key"] = self.random.randint(1, size)
+            options["linger"] = self.random.choice([0, "2ms"])
+        self.steps.append(f"  @queue.consumer({arguments(group=group, retry=policy, **options)})")
+        self.program.add_consumer(group, policy, options)
+
+    def change_policy(self):
+        """Change the queue's policy while each consumer is in a call, and put more messages.
+
+        These messages succeed, so it does not matter which policy applies to them.
+        """
+        program = self.program
+        program.blocked_attempt = 1
+        self.send_put([{}])
+        wait_until(lambda: all(program.running[group] for group in program.consumers))
+        policy = Policy(self.maybe(0.5, LIMITS), gives_up=self.chance(0.5))
+        self.steps.append(
+            f"  queue = broker.queue({arguments(QUEUE, retry=policy)}), during the calls"
+        )
+        program.queue = program.broker.queue(QUEUE, int, retry=policy.build())
+        program.queue_policy = program.object_policy = policy
+        self.model.queue_limit = policy.limit or self.model.queue_limit
+        self.send_put([{}] * MAX_CONCURRENCY)
+        program.has_violation.wait(OVERLAP_S)
+        program.may_continue.set()
+        self.check_consumers()
+        program.blocked_attempt = None
+        program.may_continue.clear()
 
     def remove_group(self):
         if self.model.has_started and len(self.model.groups) > 1:
@@ -531,7 +654,7 @@ class Scenario:
         program = self.program
         last_attempt = program.blocked_attempt = self.random.randint(1, max(LIMITS) - 1)
         failure = Failure(ConnectionError, self.random.choice([last_attempt, ALWAYS]))
-        self.send_put(dict.fromkeys(program.consumers, failure), None)
+        self.send_put([dict.fromkeys(program.consumers, failure)], key=self.random_key())
         self.steps.append(f"  queue.pause(), during attempt {last_attempt}")
         expected = self.expected_calls(last_attempt)
         wait_until(
@@ -551,25 +674,50 @@ class Scenario:
     # Messages
 
     def put(self):
-        for _ in range(self.random.randint(1, 2)):
-            failures = {
-                group: Failure(
-                    self.random.choice([ConnectionError, ConnectionError, ValueError, Reject]),
-                    self.random.choice([1, 2, 4, 5, ALWAYS, ALWAYS, ALWAYS]),
-                )
-                for group in GROUPS
-                if self.chance(0.35)
-            }
-            self.send_put(failures, self.maybe(0.2, LIMITS))
+        if self.features & {"keys", "batches"} and self.chance(0.4):
+            sizes = [self.random.randint(2, 3)]
+        else:
+            sizes = [1] * self.random.randint(1, 2)
+        for size in sizes:
+            failures = [self.random_failures() for _ in range(size)]
+            self.send_put(failures, self.maybe(0.2, LIMITS), self.random_key())
             self.check_consumers()
 
-    def send_put(self, failures, limit):
-        body = self.last_body = self.last_body + 1
-        comment = f"  # handlers raise {failures}" if failures else ""
-        self.steps.append(f"  queue.put({arguments(body, max_attempts=limit)}){comment}")
-        self.failures.update({(group, body): failure for group, failure in failures.items()})
-        self.program.queue.put(body, **given(max_attempts=limit))
-        self.model.put(body, limit)
+    def random_failures(self):
+        return {
+            group: Failure(
+                self.random.choice([ConnectionError, ConnectionError, ValueError, Reject]),
+                self.random.choice([1, 2, 4, 5, ALWAYS, ALWAYS, ALWAYS]),
+            )
+            for group in GROUPS
+            if self.chance(0.35)
+        }
+
+    def random_key(self):
+        if "keys" not in self.features:
+            return None
+        first, second, *_ = (
+            key for key in string.ascii_lowercase if key not in self.model.unordered_keys
+        )
+        return self.maybe(0.7, [first, first, second])
+
+    def send_put(self, failures, limit=None, key=None):
+        """Put one message for each item of `failures`, which maps groups to their `Failure`."""
+        bodies = []
+        for by_group in failures:
+            body = self.last_body = self.last_body + 1
+            bodies.append(body)
+            self.keys[body] = key
+            self.failures.update({(group, body): each for group, each in by_group.items()})
+            self.model.put(body, limit, key)
+        options = given(max_attempts=limit, ordering_key=key)
+        comment = f"  # handlers raise {failures}" if any(failures) else ""
+        if len(bodies) == 1:
+            self.steps.append(f"  queue.put({arguments(bodies[0], **options)}){comment}")
+            self.program.queue.put(bodies[0], **options)
+        else:
+            self.steps.append(f"  queue.put_many({arguments(bodies, **options)}){comment}")
+            self.program.queue.put_many(bodies, **options)
 
     def repair(self):
         self.steps.append("  # handlers no longer fail for the messages so far")
@@ -673,10 +821,12 @@ class Scenario:
         words = ["get", QUEUE, "--group", group, "--no-ack", "--count", "1000"]
         found = self.command(*words, exit_codes=(0, 1), lines=True)
         if group in model.groups:
+            printed = [(int(each["body"]), each["attempt"]) for each in found]
+            ready = [each for each in model.ready(group) if each.key not in model.unordered_keys]
             compare(
                 "printed (body, attempt)",
-                [(int(each["body"]), each["attempt"]) for each in found],
-                [(each.body, each.waiting[group] + 1) for each in waiting],
+                [each for each in printed if self.keys[each[0]] not in model.unordered_keys],
+                [(each.body, each.waiting[group] + 1) for each in ready],
             )
 
     # Comparisons
@@ -698,7 +848,23 @@ class Scenario:
 
     def check_calls(self, expected):
         calls, self.program.calls = self.program.calls, []
+        if self.program.violations:
+            raise Mismatch(self.program.violations[0])
         compare("handler calls", calls, expected)
+        actual = self.calls_by_key(calls)
+        for (group, key), ordered in self.calls_by_key(expected).items():
+            if key not in self.model.unordered_keys and actual[group, key] != ordered:
+                raise Mismatch(
+                    f"order of key {key!r} in {group!r}, as (body, attempt): "
+                    f"{actual[group, key]}, expected {ordered}"
+                )
+
+    def calls_by_key(self, calls):
+        by_key = {}
+        for group, body, attempt in calls:
+            if key := self.keys[body]:
+                by_key.setdefault((group, key), []).append((body, attempt))
+        return by_key
 
     def check_consumers(self):
         """If consumers are running, wait until they are idle, and compare what they have done."""

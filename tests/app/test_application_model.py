@@ -13,7 +13,7 @@ import pytest
 
 from embedq.cli import database
 from tests import processes
-from tests.app.application_model import FEATURES, Scenario
+from tests.app.application_model import Scenario
 from tests.released import ROOT
 
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
@@ -22,7 +22,7 @@ SEEDS = range(int(FIRST), int(LAST or FIRST) + 1)
 #: CI runs only the first case on each store, so a case has several seeds and both roles.
 CASES = [SEEDS[index : index + 4] for index in range(0, len(SEEDS), 4)]
 
-#: Prints where embedq was imported from, and the first mismatch in some seeds with each feature.
+#: Prints the version of embedq, and the first mismatch for each (features, range of seeds).
 FIND_MISMATCHES = """
 import itertools, json, sys
 import embedq
@@ -31,14 +31,14 @@ from tests.app.application_model import Mismatch, Scenario
 paths = (f"{number}.db" for number in itertools.count())
 
 def first_mismatch(features, seeds):
-    for seed in range(seeds):
+    for seed in range(*seeds):
         try:
             Scenario(seed, "host", paths.__next__, ".", features).run()
         except Mismatch as error:
             return "\\n".join([str(error), *error.__notes__])
 
-found = {feature: first_mismatch({feature}, 10) for feature in sys.argv[1:]}
-print(json.dumps([embedq.__version__, first_mismatch(set(), 5), found]))
+found = [first_mismatch(set(features), seeds) for features, seeds in json.loads(sys.argv[1])]
+print(json.dumps([embedq.__version__, found]))
 """
 
 
@@ -55,24 +55,39 @@ def test_application_matches_the_model(storage, seeds, tmp_path, request, monkey
         Scenario(seed, role, new_database, tmp_path).run()
 
 
-@pytest.mark.slow
-def test_model_finds_each_fault_of_release_0_6_0(release_envs, tmp_path):
-    env = dict(release_envs["0.6.0"])
+def find_mismatches(release_envs, release, searches, folder):
+    env = dict(release_envs[release])
     env["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
     done = processes.run(
-        [sys.executable, "-c", FIND_MISMATCHES, *FEATURES],
-        cwd=tmp_path,
+        [sys.executable, "-c", FIND_MISMATCHES, json.dumps(searches)],
+        cwd=folder,
         env=env,
         capture_output=True,
         text=True,
         timeout=4 * processes.TIMEOUT_S,
     )
     assert done.returncode == 0, done.stderr
-    version, without_features, found = json.loads(done.stdout)
-    assert version == "0.6.0"
+    version, found = json.loads(done.stdout)
+    assert version == release
+    return found
+
+
+@pytest.mark.slow
+def test_model_finds_each_fault_of_release_0_6_0(release_envs, tmp_path):
+    features = ["redrive", "backlog", "retry"]
+    searches = [([], (0, 5)), *(([feature], (0, 10)) for feature in features)]
+    without_features, *found = find_mismatches(release_envs, "0.6.0", searches, tmp_path)
     # The release passes without the features, so each mismatch is caused by its feature.
     assert without_features is None
-    assert {feature for feature, text in found.items() if text} == {"redrive", "backlog", "retry"}
-    for feature, text in found.items():
-        assert f"as host, with the features ['{feature}']" in text
+    for feature, text in zip(features, found, strict=True):
+        assert f"as host, with the features ['{feature}']" in str(text)
         assert "broker.start()" in text
+
+
+@pytest.mark.slow
+def test_model_finds_each_fault_of_release_0_7_0(release_envs, tmp_path):
+    # Timing can hide a fault in one seed. Each search starts at a seed that usually finds it.
+    searches = [(["keys", "redrive"], (7, 100)), (["changes"], (0, 100))]
+    order, concurrency = find_mismatches(release_envs, "0.7.0", searches, tmp_path)
+    assert str(order).startswith(("order of key", "printed"))
+    assert str(concurrency).startswith("peak concurrency")
