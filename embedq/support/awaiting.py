@@ -11,9 +11,12 @@ import gc
 import inspect
 import math
 import re
+import sys
+import traceback
 from asyncio import AbstractEventLoop, Future, Task
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future as ExecutorFuture
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from types import FrameType, FunctionType, GeneratorType, MethodType
@@ -23,6 +26,7 @@ Timer = asyncio.TimerHandle | asyncio.Timeout
 
 _TASKS: Final = "asyncio.tasks"
 _GROUPS: Final = "asyncio.taskgroups"
+_EXECUTOR: Final = "concurrent.futures.thread"
 #: A task in one of these modules can wait for another task as well as for a callback.
 _SYNCHRONIZATION: Final = frozenset({"asyncio.locks", "asyncio.queues"})
 
@@ -105,6 +109,39 @@ def continues_by_itself(task: Task[Any]) -> bool:
         return True
     is_known = modules[0].startswith("asyncio.") and modules[0] not in _SYNCHRONIZATION
     return is_known and awaited_futures(task) == [waiter(task)]
+
+
+def is_work(task: Task[Any], future: Future[Any]) -> bool:
+    """Return whether a future that a task awaits belongs to an executor or a subprocess."""
+    calls = _enclosed(_callbacks(future), "_chain_future.<locals>._call_check_cancel", "source")
+    if calls:
+        return not _is_only_waiting(calls[0])
+    return any(
+        _module(frame) == "asyncio.subprocess"
+        or frame.f_code.co_name == "run_sync_in_worker_thread"  # anyio
+        for frame in frames(task)
+    )
+
+
+def uses_subprocess_pipe(task: Task[Any]) -> bool:
+    """Return whether a task awaits a stream that is connected to a subprocess."""
+    for frame in frames(task):
+        if _module(frame) == "asyncio.streams":
+            pipe: Any = getattr(frame.f_locals.get("self"), "_transport", None)
+            protocol = None
+            with suppress(AttributeError, NotImplementedError):  # it can be any transport, or None
+                protocol = pipe.get_protocol()
+            return type(protocol).__name__.endswith("SubprocessPipeProto")
+    return False
+
+
+def _is_only_waiting(call: ExecutorFuture[Any]) -> bool:
+    """Return whether a call waits for a job, or is itself a method such as `Event.wait`."""
+    for innermost in sys._current_frames().values():  # noqa: SLF001
+        if _module(innermost).startswith(("threading", "embedq.")) and _call_of(innermost) is call:
+            modules = {_module(frame) for frame, _ in traceback.walk_stack(innermost)}
+            return "embedq.jobs.handle" in modules or modules <= {"threading", "queue", _EXECUTOR}
+    return False
 
 
 def duration(task: Task[Any], timer: Timer) -> float | None:
@@ -190,9 +227,12 @@ def unretrieved_exception(future: Future[Any]) -> BaseException | None:
 
 def executor_call() -> ExecutorFuture[Any] | None:
     """Return the future of the call that this thread runs for a `ThreadPoolExecutor`, or None."""
-    frame = inspect.currentframe()
+    return _call_of(inspect.currentframe())
+
+
+def _call_of(frame: FrameType | None) -> ExecutorFuture[Any] | None:
     while frame := frame and frame.f_back:
-        if frame.f_globals.get("__name__") == "concurrent.futures.thread":
+        if _module(frame) == _EXECUTOR:
             future = getattr(frame.f_locals.get("self"), "future", None)
             if isinstance(future, ExecutorFuture):
                 return future

@@ -107,6 +107,33 @@ def find_busy(
     return list(busy.values())
 
 
+def has_work(
+    job: object,
+    main: Task[Any],
+    users: Iterable[Task[Any]],
+    blocked: Container[Future[Any]],
+    *,
+    scans_loop: bool,
+) -> bool | None:
+    """Return whether a task awaits a thread or a subprocess, or None if the job awaits only waits.
+
+    `scans_loop` includes the tasks that the job does not await, by examining every task of the
+    event loop. The other arguments are those of `find_busy`.
+    """
+    needed = with_awaited([*users, main], blocked)
+    busy = [(task, each) for task, each in needed if _is_busy(each, blocked)]
+    if not busy:
+        return None
+    for task, future in busy:
+        if awaiting.is_work(task, future) or awaiting.uses_subprocess_pipe(task):
+            return True
+    if not scans_loop or not any(awaiting.next_timer(task) or each is task for task, each in busy):
+        return False
+    # A task that sleeps may be polling another one, which it does not await.
+    others = with_awaited(tasks_of(job, main), blocked)
+    return any(_is_busy(each, blocked) and awaiting.is_work(task, each) for task, each in others)
+
+
 def _is_busy(future: Future[Any], blocked: Container[Future[Any]]) -> bool:
     """Return whether a future is a task that is ready to run, or has an unknown source."""
     if future in blocked:
