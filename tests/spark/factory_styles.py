@@ -154,7 +154,7 @@ def check(programs, modes, fresh, start=session, *, names=None, is_exact=True):
 
 
 def check_connect(url):
-    from tests.spark.test_sandboxes import check_unchanged_views, check_views
+    from tests.spark import test_sandboxes as sandboxes
 
     spark, modes = session(master=url), MODES["isolated first"]
     fresh = partial(first_factories, spark)
@@ -165,9 +165,11 @@ def check_connect(url):
         check(exact_programs, MODES["shared"], fresh, names=names[1:2], is_exact=False)
         for factory in (session, lambda: spark):
             with fresh():
-                check_views(spark, factory)
+                sandboxes.check_views(spark, factory)
         with fresh():
-            check_unchanged_views(spark)
+            sandboxes.check_unchanged_views(spark)
+        with fresh():
+            sandboxes.check_view_that_a_shared_call_replaces(spark)
     finally:
         spark.sql("DROP DATABASE IF EXISTS styles")
         spark.stop()
@@ -199,6 +201,11 @@ def check_started_sessions(settings):
             (first, _), second = run_jobs(factories, MODES["shared"])
         assert second[0] == first
         assert second[1] >= {MODE, ZONE}
+        configure = cache(partial(start, **OPTIONS))
+        run = declare(Broker("styles.db"), lambda: configure() and start())
+        for _ in range(2):  # the helper does not configure the second session
+            with fresh(), Sandbox():
+                assert run(read)[MODE] == "dynamic"
 
 
 if __name__ == "__main__":

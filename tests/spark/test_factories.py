@@ -115,6 +115,41 @@ def test_cache_that_a_handler_has_filled_keeps_dynamic_overwrite(broker, caplog)
     assert MODE in caplog.text
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_factory_that_unsets_the_applications_value_affects_no_other(broker, spark, order):
+    def unsetting():
+        made = session()
+        made.conf.unset(MODE)
+        return made
+
+    spark.conf.set(MODE, "dynamic")
+    runs = [(declare(broker, unsetting), "static"), (declare(broker, session), "dynamic")]
+    for run, expected in runs[::order] * 2:
+        assert run(setting(MODE)).lower() == expected
+
+
+def test_factory_that_has_failed_keeps_dynamic_overwrite(broker):
+    configure, errors = cache(lambda: session(**{MODE: "dynamic"})), [ConnectionError()]
+
+    def factory():
+        configure()
+        if errors:
+            raise errors.pop()
+        return session()
+
+    assert declare(broker, factory, "isolated")(setting(MODE)) == "dynamic"
+
+
+def test_factory_that_calls_a_cached_one_but_returns_another_session_is_reported(broker, caplog):
+    helper = cache(lambda: session(**{MODE: "dynamic"}))
+    factories = [helper, lambda: session(**{ZONE: "Poland"}), partial(helper)]
+    for run in [declare(broker, factory) for factory in factories]:
+        run(setting(MODE))
+    assert caplog.messages == []
+    declare(broker, lambda: helper() and session(**{ZONE: "Japan"}))(setting(MODE))
+    assert [record.args[0] for record in caplog.records] == [MODE]
+
+
 def test_helper_recognizes_the_session_that_it_has_prepared(broker, spark):
     prepared = set()
 

@@ -66,6 +66,20 @@ def test_unchanged_views_keep_their_query_and_cache(spark):
     check_unchanged_views(spark)
 
 
+def check_view_that_a_shared_call_replaces(spark):
+    spark.range(2).createOrReplaceTempView("orders")
+    broker = Broker("q.db")
+    shared, isolated = (declare(broker, session, mode) for mode in ("shared", "isolated"))
+    for _ in range(2):
+        with Sandbox():
+            assert isolated(counts)["orders"] == 2
+            shared(lambda own: own.range(5).createOrReplaceTempView("orders"))
+
+
+def test_view_that_a_shared_call_replaces_does_not_reach_the_next_sandbox(spark):
+    check_view_that_a_shared_call_replaces(spark)
+
+
 def test_view_that_a_factory_has_created_twice_survives_the_cleanup_of_a_test(spark):
     def factory():
         spark.range(1).createOrReplaceTempView("lookup")

@@ -68,9 +68,18 @@ class FactoryCall(Scope):
         self._before = {each.session: state.read_settings(each.session) for each in _shared}
         earlier = [record for each in _shared for record in each.factories]
         self._existing = {*map(id, self._before), *(key for each in earlier for key in each.used)}
+        self._caches = [x for x in self._other_factories if isinstance(x, _CACHED_FUNCTION)]
         self._record.cached = {each: {} for each in self._newly_cached()}
         if self._other_factories:
             wrap_catalogs()
+        self._hits = {each: each.cache_info().hits for each in self._caches}
+        #: The cached factories that were used before the first `getOrCreate()`.
+        self._called: list[Factory] = []
+
+    @property
+    def overwrites_dynamically(self) -> bool:
+        """Whether the factory has selected dynamic partition overwrite."""
+        return self._record.overwrites_dynamically
 
     @contextmanager
     def assigning(self, conf: RuntimeConfig, key: str, /) -> Iterator[None]:
@@ -88,8 +97,7 @@ class FactoryCall(Scope):
 
     def _newly_cached(self) -> list[Factory]:
         """Return the factories whose `functools.cache` is full, and not yet in the record."""
-        caches = [each for each in self._other_factories if isinstance(each, _CACHED_FUNCTION)]
-        full = [each for each in caches if each.cache_info().currsize]
+        full = [each for each in self._caches if each.cache_info().currsize]
         return [each for each in full if each not in self._record.cached]
 
     def _note_caches(self) -> None:
@@ -113,6 +121,8 @@ class FactoryCall(Scope):
     ) -> SparkSession:
         """Apply the options to a session on which no call needs other values."""
         self._note_caches()
+        if not self._record.builders:
+            self._called = [x for x, hits in self._hits.items() if x.cache_info().hits > hits]
         self._record.builders.append(options)
         if self.session is None and self._default is not None and is_alive(self._default):
             try:
@@ -151,8 +161,8 @@ class FactoryCall(Scope):
         _shared.append(separate)
         return separate
 
-    def finish(self, returned: SparkSession, handler: str) -> SharedSession:
-        """Return the session for the calls of the factory, given its result."""
+    def finish(self, returned: SparkSession, handler: str, *, was_dynamic: bool) -> SharedSession:
+        """Return the session for the calls of the factory, given its result. See `inherit`."""
         shared = _shared_session(returned)
         session = shared.session
         self._note_caches()
@@ -161,7 +171,13 @@ class FactoryCall(Scope):
         earlier = [x for each in _shared if each.root is shared.root for x in each.factories]
         kept = None if id(returned) in self._record.used else returned
         inherited = inherit(
-            self._factory, named, earlier, kept, may_be_active=self.has_read_active_session
+            self._factory,
+            named,
+            earlier,
+            kept,
+            may_be_active=self.has_read_active_session,
+            was_dynamic=was_dynamic,
+            called=self._called,
         )
         if session is self.session:
             defaults = sessions.defaults_of(session)

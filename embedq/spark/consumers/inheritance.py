@@ -10,6 +10,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from embedq.spark.consumers import state
@@ -48,6 +49,18 @@ class FactoryRecord:
         """The settings that its builders name."""
         return {key for each in self.builders for key in each}
 
+    @property
+    def overwrites_dynamically(self) -> bool:
+        """Whether the call has ended with dynamic overwrite, or has selected it and failed."""
+        if _OVERWRITE_MODE in self.settings:
+            return _is_dynamic(self.settings[_OVERWRITE_MODE])
+        from_builders = [each.get(_OVERWRITE_MODE) for each in self.builders]
+        return any(map(_is_dynamic, [*from_builders, *self.assigned.get(_OVERWRITE_MODE, ())]))
+
+    def settings_for(self, factory: Factory) -> state.Settings:
+        """Return what the call is known to have set as, or on behalf of, a cached factory."""
+        return self.settings if self.factory is factory else self.cached.get(factory) or {}
+
     def complete(
         self, settings: state.Settings, replaced: state.Settings, originals: state.Settings
     ) -> None:
@@ -77,6 +90,12 @@ class Inheritance:
         for key, value in values.items():
             self.candidates[key].add(value)
 
+    def prefer_dynamic_overwrite(self) -> None:
+        """Choose dynamic if it is possible, because a wrong static overwrite deletes data."""
+        if any(map(_is_dynamic, self.candidates.get(_OVERWRITE_MODE, ()))):
+            self.candidates[_OVERWRITE_MODE].add(self.settings.get(_OVERWRITE_MODE))
+            self.settings[_OVERWRITE_MODE] = "dynamic"
+
     def warn(self, factory: Factory, handler: str, session: SparkSession) -> None:
         """Warn about each setting for which the factory may need another value than it has."""
         actual = state.read_settings(session) if self.candidates else {}
@@ -105,12 +124,16 @@ def inherit(
     kept: SparkSession | None,
     *,
     may_be_active: bool,
+    was_dynamic: bool,
+    called: Sequence[Factory],
 ) -> Inheritance:
     """Return what a call inherits, apart from the settings that it has `named`.
 
     `earlier` has the calls on the same session and its copies. `kept` is the result of the call,
     unless it has received that object from `getOrCreate()`. If `may_be_active`, it can come from
-    `getActiveSession()` instead of a cache.
+    `getActiveSession()` instead of a cache. If `was_dynamic`, the factory has selected dynamic
+    overwrite before, perhaps in a failed call or a lost session. `called` has the cached factories
+    that were used during the call.
     """
     found = Inheritance()
     if same := [each for each in earlier if each.factory == factory]:
@@ -124,10 +147,13 @@ def inherit(
             _add_record(found, each, factory, kept)
         if kept is not None:  # a handler can have been the first to call the helper
             found.add_candidates(state.HANDLER_OPTIONS.get(kept, {}))
-    if any(map(_is_dynamic, found.candidates.get(_OVERWRITE_MODE, ()))):
-        # A wrong static overwrite deletes all other partitions of a table.
-        found.candidates[_OVERWRITE_MODE].add(found.settings.get(_OVERWRITE_MODE))
-        found.settings[_OVERWRITE_MODE] = "dynamic"
+        if was_dynamic:
+            found.settings[_OVERWRITE_MODE] = "dynamic"
+    found.prefer_dynamic_overwrite()
+    if kept is None:
+        # These only cause a warning, because another thread can have used the cache.
+        for record, cache in product(earlier, called):
+            found.add_candidates(record.settings_for(cache))
     for key in named:
         found.settings.pop(key, None)
         found.candidates.pop(key, None)

@@ -41,9 +41,9 @@ def check_submit() -> None:
         )
 
 
-def _declared_factories() -> list[Factory]:
+def _declared_providers() -> list[SessionProvider]:
     providers = [reference() for reference in _providers.valuerefs()]
-    return [each.factory for each in providers if each is not None]
+    return [each for each in providers if each is not None]
 
 
 class SessionProvider:
@@ -54,6 +54,8 @@ class SessionProvider:
         self._source: SharedSession | None = None
         self._stopped_sessions = 0
         self._warned: set[str] | None = set() if mode is None else None
+        #: Whether the factory has selected dynamic overwrite, which a helper may do only once.
+        self.was_dynamic = False
         _providers[id(self)] = self
 
     def get(self, handler: str) -> SharedSession:
@@ -79,14 +81,15 @@ class SessionProvider:
         sessions.discard_lost_session()
         if self._source is not None and sessions.default_session() is None:
             stale_objects.reset_functions()  # the JVM may have outlived their context
-        call = FactoryCall(
-            self.factory, _declared_factories(), is_isolated=self._mode == "isolated"
-        )
+        providers = _declared_providers()
+        factories = [each.factory for each in providers]
+        call = FactoryCall(self.factory, factories, is_isolated=self._mode == "isolated")
         stale_objects.take_error()  # checking a lost session also raises it
         try:
             with entered(call):
                 session = self.factory()
         except Exception as error:
+            self.was_dynamic |= call.overwrites_dynamically
             check_submit()
             if stale_objects.take_error() is not None:
                 self._reject_stopped_session()
@@ -97,7 +100,10 @@ class SessionProvider:
         if not is_alive(session):
             self._reject_stopped_session()
         self._stopped_sessions = 0
-        shared = call.finish(session, handler)
+        peers = [each for each in providers if each.factory == self.factory]
+        shared = call.finish(session, handler, was_dynamic=any(x.was_dynamic for x in peers))
+        for each in peers:
+            each.was_dynamic = call.overwrites_dynamically
         if self._mode != "isolated":
             return shared
         if not state.can_copy(session):

@@ -43,6 +43,7 @@ class _Period:
     has_cached: Callable[[], bool]
     #: Whether a stream that terminates would be the first to affect `awaitAnyTermination()`.
     watches_streams: bool = False
+    checksums: dict[Key, int] = field(default_factory=dict)
     calls: int = 0
     #: The argument `warned` of `SharedSession.use` for each handler.
     handlers: dict[str, set[str] | None] = field(default_factory=dict)
@@ -85,7 +86,13 @@ class SharedSession:
         #: The definitions that an isolated copy has from its parent, and the sandbox at that time.
         self._copied = self.definitions() if is_isolated else None
         self._sandbox = os.environ.get(TEST_DIRECTORY)
-        self._checksums = connect_checksums(session, self._copied or {}) if self._sandbox else {}
+        self._checksums = self._sandbox_checksums(self._copied or {})
+        #: The Connect views that shared calls have left in sandboxes.
+        self._handler_checksums: dict[Key, int] = {}
+
+    def _sandbox_checksums(self, views: Definitions) -> dict[Key, int]:
+        """Return the checksums of Connect views, which only `follow_sandbox` needs."""
+        return connect_checksums(self.session, views) if TEST_DIRECTORY in os.environ else {}
 
     def add_factory(
         self, record: FactoryRecord, inherited: state.Settings, replaced: state.Settings
@@ -123,7 +130,8 @@ class SharedSession:
         try:
             now, own = read_definitions(source), read_definitions(self.session)
             checksums = connect_checksums(source, now)
-            replaced = {key for key, _ in checksums.items() - self._checksums.items()}
+            known = self._checksums.items() | parent._handler_checksums.items()
+            replaced = {key for key, _ in checksums.items() - known}
             from_own_factory = {key for key, _ in self._factory_definitions}
             for key in {*changed_keys(before, now), *replaced} - from_own_factory:
                 if (key, now.get(key) or before[key]) in parent._factory_definitions:
@@ -185,14 +193,18 @@ class SharedSession:
 
     def conflicts_with(self, settings: state.Settings) -> bool:
         """Return whether a factory with `settings` needs another value, or default, of any."""
-        if not self.factories or not (keys := state.changed_settings(settings, self.settings)):
+        keys = {key for key, _ in settings.items() ^ self.settings.items()}
+        if not self.factories or not keys:
             return False
         blank = self.blank_copy(is_isolated=False)
         try:
             for key in keys:
-                default = state.effective_setting(blank, key)
-                pair = (settings.get(key), self.settings.get(key))  # omitted or unset, if None
-                values = {default if value is None else value for value in pair}
+                original = state.effective_setting(blank, key)
+                values = {settings.get(key, original), self.settings.get(key, original)}
+                if None in values:  # unsetting also removes the application's value
+                    if state.is_modifiable(blank, key):
+                        state.write_settings(blank, {key: None})
+                    values.add(state.effective_setting(blank, key))
                 if len(values - {None}) > 1:
                     return True
             return False
@@ -231,7 +243,8 @@ class SharedSession:
             if self._can_inspect:
                 watches_streams = not state.has_terminated_stream(session)
                 definitions, has_cached = read_definitions(session), state.watch_cache(session)
-                return _Period(settings, definitions, has_cached, watches_streams)
+                checksums = self._sandbox_checksums(definitions)
+                return _Period(settings, definitions, has_cached, watches_streams, checksums)
         except Exception as error:  # as on a server that is not Apache Spark
             if not is_alive(session):
                 raise
@@ -257,6 +270,8 @@ class SharedSession:
         if (before := period.definitions) is not None:
             after = read_definitions(self.session)
             self._handler_changes.record(before, after)
+            checksums = self._sandbox_checksums(after)
+            self._handler_checksums.update(checksums.items() - period.checksums.items())
             views = [name for (kind, name), _ in after.items() - before.items() if kind == VIEW]
         left = [f"the view {name!r}" for name in sorted(views)[:1]]
         left += [f"the setting {key!r}" for key in sorted(changes)[:1]]
