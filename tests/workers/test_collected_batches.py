@@ -1,0 +1,100 @@
+"""`linger` collects early retries and what a rate admits, and starts other old messages at once.
+
+The consumers' clock is ahead by more than their `linger`, which exceeds every wait of a test.
+"""
+
+from contextlib import ExitStack
+
+import pytest
+
+from embedq import Broker, RetryPolicy
+from embedq.workers.linger import LingerRules
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+AGE_MS = 3_600_000
+
+
+@pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])
+def rows(request, location, monkeypatch):
+    """A queue whose messages seem an hour old when a consumer collects them."""
+    for name in ("waited_s", "must_stay_apart"):
+
+        def later(*args, method=getattr(LingerRules, name)):  # noqa: B008
+            return method(*args[:-1], args[-1] + AGE_MS)
+
+        monkeypatch.setattr(LingerRules, name, later)
+    monkeypatch.setattr("embedq.workers.options._LINGER_MAX_S", 600.0)
+    with ExitStack() as stack:
+        broker = stack.enter_context(Broker(location, durability="normal"))
+        if request.param == "client":
+            broker = stack.enter_context(Broker(location, role="client"))
+        yield broker.queue("rows", int)
+
+
+def consume(rows, size, failures=0, **options):
+    """Start a consumer whose first calls fail, and return the list of its batches."""
+    batches = []
+
+    @rows.consumer(batch=size, linger="10m", **options)
+    def upload(values: list[int]):
+        batches.append(sorted(values))
+        if len(batches) <= failures:
+            raise ConnectionError("unavailable")
+
+    return batches
+
+
+def put_for_attempt(rows, attempt, **options):
+    rows.put(0, **options)
+    for _ in range(1, attempt):
+        rows.get(timeout=TIMEOUT_S).nack(delay=0)
+
+
+@pytest.mark.parametrize("limit", [5, None])
+def test_failed_batch_returns_whole(rows, limit):
+    rows.put_many(range(30))
+    batches = consume(rows, 30, failures=2, retry=RetryPolicy(limit, base="100ms"))
+    rows.join(TIMEOUT_S)
+    assert batches == [list(range(30))] * 3
+
+
+@pytest.mark.parametrize(
+    "limit", [{"rate": "200/s"}, {"rate_per_key": "200/s", "key_header": "k"}]
+)
+def test_batch_collects_what_a_rate_admits(rows, limit):
+    rows.put_many(range(20), headers={"k": "a"})
+    batches = consume(rows, 10, **limit)
+    rows.join(TIMEOUT_S)
+    assert batches == [list(range(10)), list(range(10, 20))]
+
+
+@pytest.mark.parametrize(
+    ("attempt", "message", "consumer"),
+    [
+        (1, {}, {}),
+        (1, {"ordering_key": "a"}, {"rate": "200/s"}),
+        (1, {"max_attempts": 1}, {"rate": "200/s"}),
+        (1, {"ttl": "90m"}, {"rate": "200/s"}),
+        (2, {"ordering_key": "a"}, {}),
+        (2, {"headers": {"k": "a"}}, {"concurrency_per_key": 5, "key_header": "k"}),
+        (2, {}, {"retry": RetryPolicy(None, max_age="90m")}),
+        (2, {"max_attempts": 3}, {}),
+        (4, {}, {}),
+        (4, {}, {"retry": RetryPolicy(None)}),
+    ],
+)
+def test_other_old_message_starts_at_once(rows, attempt, message, consumer):
+    put_for_attempt(rows, attempt, **message)
+    batches = consume(rows, 10, **consumer)
+    assert wait_until(lambda: batches) == [[0]]
+
+
+@pytest.mark.parametrize("limit", [{}, {"rate": "200/s"}])
+def test_last_attempt_does_not_join_collected_retries(rows, limit):
+    put_for_attempt(rows, 2)
+    batches = consume(rows, 10, failures=1, retry=RetryPolicy(base="1h", jitter="none"), **limit)
+    wait_until(lambda: rows.stats().groups[0].leased)
+    rows.put(1, max_attempts=1)
+    wait_until(lambda: any(1 in each for each in batches))
+    assert batches == [[0], [1]]
