@@ -55,8 +55,9 @@ def crash_settlements(
     """Return a failed attempt for the pulled messages among the open leases of one group.
 
     The program may not have reached the messages after the first. Those that a crash would
-    dead-letter are omitted, so that closing releases them. A crashed message is retried alone,
-    which the others need only if they have failed before, or have just one attempt left.
+    dead-letter are omitted, so that closing releases them, and so is each message without any
+    limit. A crashed message is retried alone, which the others need only if they have failed
+    before, or have just one attempt left.
     """
     pulled = [lease for lease in leases if getattr(lease, "is_pulled", False)]
     if not pulled:
@@ -67,7 +68,12 @@ def crash_settlements(
     for lease in filter(_survives_crash, pulled[1:]):
         must_run_alone = lease.attempt > 1 or lease.max_attempts == lease.attempt + 1
         settlements.append((lease, crash if must_run_alone else Nack(info)))
-    return settlements
+    return [(lease, nack) for lease, nack in settlements if _has_limit(lease)]
+
+
+def _has_limit(lease: Lease) -> bool:
+    """Return whether failed attempts can ever remove the message from its queue."""
+    return bool(lease.max_attempts or lease.group.queue.policy.max_crashes)
 
 
 def _survives_crash(lease: Lease) -> bool:

@@ -214,3 +214,27 @@ def test_exit_of_the_interpreter(host, path, flags, ending, attempt):
     done = subprocess.run(command, input=b"", capture_output=True, timeout=TIMEOUT_S, check=False)
     assert b"Exception ignored" not in done.stderr
     assert state(path) == ({1: attempt}, [])
+
+
+def test_messages_without_any_limit_are_released(host, location):
+    host(location, 1, 2, 3, max_attempts=None, max_crashes=0)
+    with pytest.raises(ConnectionError):
+        in_block(location, ConnectionError())
+    assert state(location) == ({1: 1, 2: 1, 3: 1}, [])
+
+
+@pytest.mark.parametrize("options", [{"max_attempts": None}, {"max_crashes": 0}])
+def test_message_with_one_limit_uses_an_attempt(host, location, options):
+    host(location, 1, **options)
+    with pytest.raises(ConnectionError):
+        in_block(location, ConnectionError())
+    assert state(location) == ({1: 2}, [])
+
+
+def test_last_attempt_behind_a_message_without_any_limit_is_released(host, location):
+    host(location, 1, max_attempts=None, max_crashes=0)
+    with Broker(location) as broker:
+        broker.queue("numbers").put(2, max_attempts=1)
+    with pytest.raises(ConnectionError):
+        in_block(location, ConnectionError())
+    assert state(location) == ({1: 1, 2: 1}, [])
