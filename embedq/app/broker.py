@@ -279,16 +279,9 @@ class Broker:
         queue._declaration = declaration = self.holder.declare(name, changes)  # noqa: SLF001
         if retry is not None and retry != declaration.retry:
             declaration.retry = retry
-            self._restart_consumers(name)
+            if (runner := self._runner) is not None:
+                runner.update_policy([each for each in self.consumers if each.queue == name])
         return queue
-
-    def _restart_consumers(self, queue: str) -> None:
-        """Replace the running pools that use a queue's policy, which they read at their start."""
-        if (runner := self._runner) is not None:
-            running = {pool.spec for pool in runner.pools}
-            for spec in running.intersection(self.consumers):
-                if spec.queue == queue and spec.retry is None:
-                    runner.add(spec, [spec])
 
     def outbox(
         self, database: object, *, name: str = "default", remember: Duration = "1h"

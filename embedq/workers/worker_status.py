@@ -21,9 +21,9 @@ from embedq.support.log_entries import LogEntry
 from embedq.workers.supervision import supervised_thread
 
 #: The number of values in `WorkerStatus`.
-CELLS: Final = 11
+CELLS: Final = 12
 _DEADLINE, _BUSY, _SEQ, _FINISHED, _RELEASED = range(5)
-_ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING, _GIVES_UP, _MAY_SERVE = range(5, CELLS)
+_ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING, _GIVES_UP, _MAY_SERVE, OUTDATED = range(5, CELLS)
 
 T = TypeVar("T", bound=float)
 _log = logging.getLogger("embedq.workers")
@@ -88,6 +88,8 @@ class WorkerStatus:
     action = _Cell(_ACTION, lambda value: SignalAction(int(value)))
     #: Whether the worker may claim, because it has no predecessor. Written by the application.
     may_serve = _Cell(_MAY_SERVE, bool)
+    #: Whether the worker must start no further call with its policy. Written by the application.
+    is_outdated = _Cell(OUTDATED, bool)
 
     def __init__(self, cells: MutableSequence[float]) -> None:
         self.cells = cells

@@ -122,7 +122,7 @@ def test_policy_declared_while_running_applies(broker, kind):
     put = declare(broker, kind, fails, {})
     assert attempts(broker, put) == 2
     broker.queue("q", retry=FATAL)
-    wait_until(lambda: attempts(broker, put) == 1)  # the old pool may receive one more message
+    assert attempts(broker, put) == 1
 
 
 def test_policy_declared_during_a_sandbox_applies(path):
