@@ -560,7 +560,7 @@ class Queue(Generic[T]):
             batch: Call the handler with a `Batch` of up to this many messages.
             batch_per_key: The maximum number of consecutive messages of one ordering key in a
                 batch (default 1). If one fails, the later ones return without using an attempt.
-            linger: How long a message may wait for its batch to fill, counted from its put.
+            linger: How long a message may wait for its batch to fill.
             retry: A `RetryPolicy` that overrides the queue's.
             compete: Allow a different handler to share the group.
             name: The consumer name shown in logs and events.
