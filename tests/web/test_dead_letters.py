@@ -195,3 +195,12 @@ def test_chained_errors_and_consumer_groups_are_separate(client, orders):
     dead_letter(orders, "body")
     fail_next(orders, ValueError("card declined"), "audit")
     assert len(links(client.page("/dead"), "/dead/group")) == 2
+
+
+def test_group_is_redriven_in_put_order(client, orders, monkeypatch):
+    monkeypatch.setattr(dead_letters, "_BATCH_SIZE", 2)
+    orders.put_many(range(5))
+    for delivery in reversed(orders.get_many(5)):
+        delivery.reject("bad order")
+    client.submit(client.follow(client.page("/dead"), "/dead/redrive"))
+    assert [delivery.body for delivery in orders.get_many(5)] == [0, 1, 2, 3, 4]

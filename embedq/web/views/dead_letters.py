@@ -184,7 +184,7 @@ def redrive(context: Context) -> Response:
             skipped.append(error.details)  # the remaining batches must still be moved
             return int(skipped[-1]["redriven"])
 
-    count = _apply(context, move)
+    count = _apply(context, move, in_put_order=True)
     if skipped:
         total = sum(each["skipped"] for each in skipped)
         raise unique_key_held(total, count, skipped[0]["id"], skipped[0]["holder"])
@@ -199,13 +199,20 @@ def purge(context: Context) -> Response:
     return context.redirect("/dead", done="dead-purged", count=count)
 
 
-def _apply(context: Context, operation: Callable[[Backend, str, DeadLetterFilter], int]) -> int:
+def _apply(
+    context: Context,
+    operation: Callable[[Backend, str, DeadLetterFilter], int],
+    *,
+    in_put_order: bool = False,
+) -> int:
     """Apply an operation to the selected dead letters in batches, and return the total."""
     queue = context.reader.queue(context.text("queue"))
     single = _letter(context)[1] if "number" in context.params else None
     numbers = [single.id] if single else _group_numbers(context, queue, context.integer("upto"))
     count = 0
     with context.source.writable() as backend:
+        if in_put_order:
+            numbers = _put_order(context, backend, queue, numbers)
         for start in range(0, len(numbers), _BATCH_SIZE):
             # A message can have a dead letter in several groups, each with a different error.
             by_group = defaultdict(list)
@@ -221,6 +228,21 @@ def _apply(context: Context, operation: Callable[[Backend, str, DeadLetterFilter
     if single:
         context.error_index(queue).discard(single)
     return count
+
+
+def _put_order(
+    context: Context, backend: Backend, queue: StoredQueue, numbers: Sequence[int]
+) -> Sequence[int]:
+    """Sort dead letters by message, unless one is a child job, which must precede its parent."""
+    seqs: dict[int, int] = {}
+    for start in range(0, len(numbers), _BATCH_SIZE):
+        for row in _rows(context, queue, numbers[start : start + _BATCH_SIZE], 0):
+            seqs[row.id] = row.seq
+    if queue.name in context.reader.job_queues():
+        jobs = map(backend.admin.job_get, seqs.values())
+        if any(job is not None and job.parent is not None for job in jobs):
+            return numbers
+    return sorted(seqs, key=lambda number: seqs[number])
 
 
 def edit_form(context: Context) -> Response:
