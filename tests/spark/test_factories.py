@@ -140,6 +140,18 @@ def test_factory_that_has_failed_keeps_dynamic_overwrite(broker):
     assert declare(broker, factory, "isolated")(setting(MODE)) == "dynamic"
 
 
+def test_factory_that_has_restored_static_overwrite_and_failed_keeps_it(broker):
+    errors = [ConnectionError()]
+
+    def factory():
+        if errors:
+            configured(session(**{MODE: "dynamic"}), MODE, "static")
+            raise errors.pop()
+        return session()
+
+    assert declare(broker, factory, "isolated")(setting(MODE)).lower() == "static"
+
+
 def test_factory_that_calls_a_cached_one_but_returns_another_session_is_reported(broker, caplog):
     helper = cache(lambda: session(**{MODE: "dynamic"}))
     factories = [helper, lambda: session(**{ZONE: "Poland"}), partial(helper)]

@@ -54,8 +54,9 @@ class FactoryRecord:
         """Whether the call has ended with dynamic overwrite, or has selected it and failed."""
         if _OVERWRITE_MODE in self.settings:
             return _is_dynamic(self.settings[_OVERWRITE_MODE])
-        from_builders = [each.get(_OVERWRITE_MODE) for each in self.builders]
-        return any(map(_is_dynamic, [*from_builders, *self.assigned.get(_OVERWRITE_MODE, ())]))
+        from_builders = {each.get(_OVERWRITE_MODE) for each in self.builders} - {None}
+        modes = self.assigned.get(_OVERWRITE_MODE) or from_builders
+        return bool(modes) and all(map(_is_dynamic, modes))
 
     def settings_for(self, factory: Factory) -> state.Settings:
         """Return what the call is known to have set as, or on behalf of, a cached factory."""
