@@ -56,7 +56,8 @@ class LingerRules(NamedTuple):
         if message.expires is not None and age_s > (message.expires - message.put_at) / 1000 / 2:
             return False
         if lease.attempt == 1:
-            return lease.max_attempts != 1
+            has_final_errors = self.policy.give_up_on or self.policy.retry_on
+            return lease.max_attempts != 1 and not has_final_errors
         if lease.max_attempts and lease.attempt > lease.max_attempts - _SEPARATE_ATTEMPTS:
             return False
         return lease.attempt <= _LAST_COLLECTED_ATTEMPT

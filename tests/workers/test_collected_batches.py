@@ -75,6 +75,8 @@ def test_batch_collects_what_a_rate_admits(rows, limit):
         (1, {}, {}),
         (1, {"ordering_key": "a"}, {"rate": "200/s"}),
         (1, {"max_attempts": 1}, {"rate": "200/s"}),
+        (1, {}, {"rate": "200/s", "retry": RetryPolicy(give_up_on=ValueError)}),
+        (1, {}, {"rate": "200/s", "retry": RetryPolicy(retry_on=OSError)}),
         (1, {"ttl": "90m"}, {"rate": "200/s"}),
         (2, {"ordering_key": "a"}, {}),
         (2, {"headers": {"k": "a"}}, {"concurrency_per_key": 5, "key_header": "k"}),
