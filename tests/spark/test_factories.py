@@ -140,16 +140,17 @@ def test_factory_that_has_failed_keeps_dynamic_overwrite(broker):
     assert declare(broker, factory, "isolated")(setting(MODE)) == "dynamic"
 
 
-def test_factory_that_has_restored_static_overwrite_and_failed_keeps_it(broker):
+@pytest.mark.parametrize(("first", "last"), [("dynamic", "static"), ("static", "dynamic")])
+def test_factory_that_has_failed_keeps_its_last_overwrite_mode(broker, first, last):
     errors = [ConnectionError()]
 
     def factory():
         if errors:
-            configured(session(**{MODE: "dynamic"}), MODE, "static")
+            configured(configured(session(), MODE, first), MODE, last)
             raise errors.pop()
         return session()
 
-    assert declare(broker, factory, "isolated")(setting(MODE)).lower() == "static"
+    assert declare(broker, factory, "isolated")(setting(MODE)).lower() == last
 
 
 def test_factory_that_calls_a_cached_one_but_returns_another_session_is_reported(broker, caplog):

@@ -88,7 +88,8 @@ class FactoryCall(Scope):
         yield
         values = self._record.assigned.setdefault(key, set())
         if key != state.DATABASE:  # reading it would load a catalog that may lack its settings
-            values.add(conf.get(key, None))
+            self._record.latest[key] = conf.get(key, None)
+            values.add(self._record.latest[key])
 
     def executing(self, session: SparkSession, sql: str, /) -> AbstractContextManager[None]:
         """Record the setting that a statement names."""
@@ -124,6 +125,7 @@ class FactoryCall(Scope):
         if not self._record.builders:
             self._called = [x for x, hits in self._hits.items() if x.cache_info().hits > hits]
         self._record.builders.append(options)
+        self._record.latest.update(options)
         if self.session is None and self._default is not None and is_alive(self._default):
             try:
                 self.session = self._select(_shared_session(self._default), options)

@@ -37,6 +37,8 @@ class FactoryRecord:
     builders: list[Mapping[str, str]] = field(default_factory=list)
     #: All values that it has given to each setting, apart from options that all builders have.
     assigned: dict[str, set[str | None]] = field(default_factory=dict)
+    #: The last value that it has given to each setting.
+    latest: dict[str, str | None] = field(default_factory=dict)
     #: For a factory with `functools.cache`, what this call has set on its behalf, if known.
     cached: dict[Factory, state.Settings | None] = field(default_factory=dict)
     #: The settings of its handler.
@@ -51,12 +53,8 @@ class FactoryRecord:
 
     @property
     def overwrites_dynamically(self) -> bool:
-        """Whether the call has ended with dynamic overwrite, or has selected it and failed."""
-        if _OVERWRITE_MODE in self.settings:
-            return _is_dynamic(self.settings[_OVERWRITE_MODE])
-        from_builders = {each.get(_OVERWRITE_MODE) for each in self.builders} - {None}
-        modes = self.assigned.get(_OVERWRITE_MODE) or from_builders
-        return bool(modes) and all(map(_is_dynamic, modes))
+        """Whether the call had dynamic overwrite when it returned or failed."""
+        return _is_dynamic({**self.latest, **self.settings}.get(_OVERWRITE_MODE))
 
     def settings_for(self, factory: Factory) -> state.Settings:
         """Return what the call is known to have set as, or on behalf of, a cached factory."""
