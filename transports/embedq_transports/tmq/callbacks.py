@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from typing import Final, Literal
 
 from embedq.net import Site
@@ -50,7 +50,8 @@ class CallbackRunner:
         self._lock = new_lock()
         self._backlogs: dict[object, deque[tuple[Reply, Callable[[], object] | None]]] = {}
         self._sizes: Counter[object] = Counter()
-        self._ready: SimpleQueue[object] = SimpleQueue()  # Connections that wait for a thread.
+        # In Python 3.11, `SimpleQueue.get` can miss its timeout, and an idle thread would remain.
+        self._ready: Queue[object] = Queue()  # Connections that wait for a thread.
         self._threads = self._size = 0
         self._watcher: asyncio.Task[None] | None = None
         self._is_stopped = False
