@@ -11,7 +11,13 @@ import msgspec
 
 from embedq.payload import JSON, TEXT
 from embedq_transports.zbus.codec.bodies import InvalidBody, from_http, from_json, is_json
-from embedq_transports.zbus.codec.http import HttpReader, Request, decode_text, encode_error
+from embedq_transports.zbus.codec.http import (
+    HttpReader,
+    Request,
+    decode_text,
+    encode_error,
+    is_websocket,
+)
 from embedq_transports.zbus.codec.message import (
     ZBUS_LIMITS,
     Event,
@@ -24,7 +30,7 @@ from embedq_transports.zbus.codec.message import (
     header_text,
 )
 from embedq_transports.zbus.codec.origins import OriginPolicy
-from embedq_transports.zbus.codec.websocket import FrameReader, handshake, is_websocket
+from embedq_transports.zbus.codec.websocket import FrameReader, handshake
 
 #: Maps an origin to additional handshake response headers.
 ExtraHeaders = Callable[[str], Mapping[str, str]]

@@ -83,6 +83,14 @@ def add_value(attributes: dict[str, Any], name: str, value: str) -> None:
         attributes[name] = [existing, value]
 
 
+def is_websocket(headers: Sequence[tuple[bytes, bytes]]) -> bool:
+    """Return whether the Upgrade header requests a WebSocket."""
+    upgrades = (value for name, value in headers if name.lower() == b"upgrade")
+    return any(
+        b"websocket" in (token.strip().lower() for token in v.split(b",")) for v in upgrades
+    )
+
+
 class Request(NamedTuple):
     """A complete HTTP request.
 
@@ -127,6 +135,8 @@ class HttpReader:
         self._in_head = self._in_body = False
         # Size of the head so far, headers counted in it, and bytes of an incomplete header.
         self._head = self._measured = self._unfinished = 0
+        #: The head to parse again, after httptools has stopped at an ignored upgrade offer.
+        self._plain_head = b""
         self.closed = False
 
     def close(self) -> None:
@@ -140,7 +150,7 @@ class HttpReader:
         return self._in_head or self._in_body
 
     def feed(self, data: bytes) -> tuple[list[Request | Write | Fault], bytes]:
-        """Return the completed events, and any data that follows an upgrade request."""
+        """Return the completed events, and the data that remains after an upgrade request."""
         self._out = []
         rest = b""
         at = 0
@@ -152,7 +162,8 @@ class HttpReader:
                 self._parser.feed_data(piece)
             except httptools.HttpParserUpgrade as upgrade:
                 self._parser = httptools.HttpRequestParser(self)
-                rest = piece[upgrade.args[0] :] + data[at:]
+                rest = self._plain_head + piece[upgrade.args[0] :] + data[at:]
+                self._plain_head = b""
                 break
             except httptools.HttpParserError as error:
                 self._refuse(400, "malformed", f"invalid HTTP request: {error}")
@@ -243,6 +254,13 @@ class HttpReader:
         fields = self._fields
         return "transfer-encoding" in fields or int(fields.get("content-length", 0)) > 0
 
+    def _head_without_upgrade(self) -> bytes:
+        """Encode the head without Upgrade, and without Expect, which has been answered."""
+        method, version = self._parser.get_method(), self._parser.get_http_version().encode()
+        kept = (each for each in self._raw if each[0].lower() not in {b"upgrade", b"expect"})
+        headers = b"".join(b"%b: %b\r\n" % each for each in kept)
+        return b"%b %b HTTP/%b\r\n%b\r\n" % (method, self._target, version, headers)
+
     def on_body(self, part: bytes) -> None:
         """Append to the body (httptools callback)."""
         if self.closed:
@@ -266,9 +284,13 @@ class HttpReader:
         upgrade = self._parser.should_upgrade()
         if upgrade and self._is_body_announced():
             # httptools leaves this body unparsed, so it would be read as another request.
-            self._refuse(501, "malformed", "an upgrade request must not have a body")
+            if "upgrade" in self._fields and not is_websocket(self._raw):
+                self._plain_head = self._head_without_upgrade()
+            else:
+                text = "a WebSocket handshake or CONNECT request must not have a body"
+                self._refuse(501, "malformed", text)
             return
-        keep_alive = self._parser.should_keep_alive() or upgrade
+        keep_alive = self._parser.should_keep_alive() or (upgrade and is_websocket(self._raw))
         method = self._parser.get_method().decode("ascii")
         request = Request(
             method,

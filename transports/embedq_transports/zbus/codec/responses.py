@@ -29,6 +29,7 @@ TRANSPORT_HEADERS: Final = frozenset(
         "content-length",
         "expect",
         "host",
+        "http2-settings",
         "keep-alive",
         "proxy-authenticate",
         "proxy-authorization",

@@ -23,14 +23,6 @@ _MIN_HEADER_BYTES: Final = 6
 _CLOSE: Final = b"\x88"
 
 
-def is_websocket(headers: Sequence[tuple[bytes, bytes]]) -> bool:
-    """Return whether the Upgrade header requests a WebSocket."""
-    upgrades = (value for name, value in headers if name.lower() == b"upgrade")
-    return any(
-        b"websocket" in (token.strip().lower() for token in v.split(b",")) for v in upgrades
-    )
-
-
 def handshake(
     method: str, headers: Sequence[tuple[bytes, bytes]], extra: Mapping[str, str]
 ) -> Upgraded | Fault:
