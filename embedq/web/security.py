@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeVar
 from urllib.parse import parse_qsl, quote
 
 from starlette.concurrency import run_in_threadpool
+from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -189,13 +190,27 @@ def set_cookie(request: Request, response: Response, name: str, value: str) -> N
 
 
 async def read_body(request: Request) -> bytes:
-    """Return a request body of at most `FORM_BYTES`."""
+    """Return a request body of at most `FORM_BYTES`. Refuse one that the server has dropped."""
     body = bytearray()
     async for chunk in request.stream():
         body += chunk
         if len(body) > FORM_BYTES:
             raise HTTPException(413, f"The body exceeds the limit of {FORM_BYTES:,} bytes.")
+    if not body and _offers_upgrade_with_body(request.headers):
+        raise HTTPException(
+            HTTPStatus.BAD_REQUEST,
+            "The request announces a body, but none arrived: some servers drop the body of a "
+            "request with an Upgrade header. Send it with Content-Length and without Upgrade "
+            "(in Java, use HttpClient.Version.HTTP_1_1), or start uvicorn with --http h11.",
+        )
     return bytes(body)
+
+
+def _offers_upgrade_with_body(headers: Headers) -> bool:
+    """Return whether uvicorn with httptools drops a body that follows these headers."""
+    options = ",".join(headers.getlist("connection") + headers.getlist("proxy-connection"))
+    has_body = "transfer-encoding" in headers or headers.get("content-length", "").strip("0 \t")
+    return bool(has_body) and any(headers.getlist("upgrade")) and "upgrade" in options.lower()
 
 
 async def read_form(request: Request) -> dict[str, str]:

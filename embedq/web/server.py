@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import signal
 import socket
 import threading
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 import uvicorn
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.web.application import Dashboard
@@ -18,6 +20,9 @@ from embedq.web.root_path import with_root_path
 
 _SAMPLE_EVERY_S: Final = 2.0
 _SHUTDOWN_TIMEOUT_S: Final = 5
+#: The limit of a request's URL and headers. Cookies can exceed h11's default of 16 KiB.
+_HEAD_BYTES: Final = 1 << 20
+_SCHEME_AND_HOST: Final = re.compile("(?i)^https?://[^/]*")
 _log = logging.getLogger("embedq.web")
 
 
@@ -45,14 +50,17 @@ def serve(
 ) -> None:
     """Serve until SIGINT or SIGTERM. Must be called from the main thread."""
     config = uvicorn.Config(
-        with_root_path(dashboard, root_path),
+        _normalize_requests(with_root_path(dashboard, root_path)),
         access_log=False,  # a URL can contain the token
         log_level="warning",
         lifespan="off",
+        http="h11",  # httptools drops the body of a request that offers an upgrade
+        h11_max_incomplete_event_size=_HEAD_BYTES,
         ws="none",
         server_header=False,
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
+    logging.getLogger("uvicorn.error").addFilter(_is_not_upgrade_warning)
     server = uvicorn.Server(config)
     stopping = threading.Event()
     sampler = threading.Thread(
@@ -75,6 +83,22 @@ def serve(
         for number, handler in previous.items():
             signal.signal(number, handler)
         sampler.join(_SHUTDOWN_TIMEOUT_S)
+
+
+def _normalize_requests(app: ASGIApp) -> ASGIApp:
+    """Reduce an absolute URL to its path, and remove Upgrade, so that an empty body is valid."""
+
+    async def normalized(scope: Scope, receive: Receive, send: Send) -> None:
+        path = _SCHEME_AND_HOST.sub("", scope["path"]) or "/"
+        headers = [each for each in scope["headers"] if each[0] != b"upgrade"]
+        await app({**scope, "path": path, "headers": headers}, receive, send)
+
+    return normalized
+
+
+def _is_not_upgrade_warning(record: logging.LogRecord) -> bool:
+    """Filter the two warnings that uvicorn logs for each upgrade offer."""
+    return not str(record.msg).startswith(("Unsupported upgrade", "No supported WebSocket"))
 
 
 def _sample(monitor: Monitor, stopping: threading.Event) -> None:
