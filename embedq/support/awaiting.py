@@ -27,6 +27,7 @@ Timer = asyncio.TimerHandle | asyncio.Timeout
 _TASKS: Final = "asyncio.tasks"
 _GROUPS: Final = "asyncio.taskgroups"
 _EXECUTOR: Final = "concurrent.futures.thread"
+_THREAD_MODULES: Final = frozenset({"threading", "queue", _EXECUTOR})
 #: A task in one of these modules can wait for another task as well as for a callback.
 _SYNCHRONIZATION: Final = frozenset({"asyncio.locks", "asyncio.queues"})
 
@@ -115,6 +116,9 @@ def is_work(task: Task[Any], future: Future[Any]) -> bool:
     """Return whether a future that a task awaits belongs to an executor or a subprocess."""
     calls = _enclosed(_callbacks(future), "_chain_future.<locals>._call_check_cancel", "source")
     if calls:
+        is_wrapped = any("wrap_future" in frame.f_code.co_names for frame in frames(task))
+        if is_wrapped and not calls[0].running():
+            return False  # the application's own future may belong to no executor
         return not _is_only_waiting(calls[0])
     return any(
         _module(frame) == "asyncio.subprocess"
@@ -136,11 +140,16 @@ def uses_subprocess_pipe(task: Task[Any]) -> bool:
 
 
 def _is_only_waiting(call: ExecutorFuture[Any]) -> bool:
-    """Return whether a call waits for a job, or is itself a method such as `Event.wait`."""
+    """Return whether a call waits for a job or a queue, or is a method such as `Event.wait`."""
     for innermost in sys._current_frames().values():  # noqa: SLF001
         if _module(innermost).startswith(("threading", "embedq.")) and _call_of(innermost) is call:
-            modules = {_module(frame) for frame, _ in traceback.walk_stack(innermost)}
-            return "embedq.jobs.handle" in modules or modules <= {"threading", "queue", _EXECUTOR}
+            stack = [frame for frame, _ in traceback.walk_stack(innermost)]
+            others = [each for each in map(_module, stack) if each not in _THREAD_MODULES]
+            if not others or "embedq.jobs.handle" in others:
+                return True
+            # A deeper call can be that of a library, whose own threads do the work.
+            reads_queue = any(frame.f_code.co_qualname == "Queue.get" for frame in stack)
+            return reads_queue and len(others) == 1
     return False
 
 

@@ -4,6 +4,8 @@ import asyncio
 import sys
 import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from queue import Queue
 from subprocess import PIPE
 
 import pytest
@@ -74,6 +76,19 @@ async def in_anyio(done):
     await pytest.importorskip("anyio.to_thread").run_sync(work_until, done)
 
 
+async def in_busy_executor(done):
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(work_until, done)
+        await asyncio.get_running_loop().run_in_executor(executor, int)
+
+
+async def wrapped_call(done):
+    with ThreadPoolExecutor(1) as executor:
+        call = executor.submit(work_until, done)
+        wait_until(call.running)
+        await asyncio.wrap_future(call)
+
+
 def in_process(finish):
     async def work(done):
         command = [sys.executable, "-c", "import time; time.sleep(600)"]
@@ -92,6 +107,8 @@ WORK = {
     "wrappers": in_wrappers,
     "polled": polled,
     "anyio": in_anyio,
+    "queued": in_busy_executor,
+    "wrapped": wrapped_call,
     "wait": in_process(lambda process: process.wait()),
     "communicate": in_process(lambda process: process.communicate()),
     "output": in_process(lambda process: process.stdout.readline()),
@@ -144,7 +161,7 @@ def test_later_work_takes_the_slot_again_until_it_ends(location, reported):
     async def work():
         await until(may_start.is_set)
         await in_thread(done)
-        await asyncio.sleep(3600)
+        await until(lambda: False)
 
     @broker.job
     async def job(works):
@@ -162,9 +179,11 @@ def test_later_work_takes_the_slot_again_until_it_ends(location, reported):
         assert first.result(TIMEOUT_S) is False
 
 
-@pytest.mark.parametrize("kind", ["gather", "result", "aresult", "event", "pings", "background"])
+@pytest.mark.parametrize(
+    "kind", ["gather", "result", "aresult", "event", "reader", "future", "pings", "background"]
+)
 def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
-    done = threading.Event()
+    done, lines, reply = threading.Event(), Queue(), Future()
 
     async def send_pings():
         while not done.is_set():
@@ -176,6 +195,8 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
         if parent is not None:
             app.get_job(parent).signal("go")
             done.set()
+            lines.put("last")
+            reply.set_result(None)
             return
         own_id = current_job().id
         if kind == "gather":
@@ -188,6 +209,10 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
             await abortable(other.aresult(TIMEOUT_S))
         elif kind == "event":
             await abortable(asyncio.to_thread(done.wait, 2 * TIMEOUT_S))
+        elif kind == "reader":
+            await abortable(asyncio.to_thread(lambda: lines.get(timeout=2 * TIMEOUT_S)))
+        elif kind == "future":
+            await abortable(asyncio.wrap_future(reply))
         elif kind == "pings":
             await abortable(send_pings())
         else:
@@ -206,7 +231,8 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
 async def export():
     async def work():
         await asyncio.get_running_loop().run_in_executor(None, time.sleep, 1.7)
-        await asyncio.sleep(0.3)
+        for _ in range(3):
+            await asyncio.sleep(0.1)
         (folder() / "exported").touch()
 
     return await abortable(work())
