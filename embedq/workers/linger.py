@@ -25,6 +25,8 @@ class LingerRules(NamedTuple):
 
     spec: ConsumerSpec
     policy: RetryPolicy
+    #: Whether the consumer has a rate, which may withhold messages that are due.
+    is_throttled: bool
 
     def waited_s(self, batch: Sequence[Lease], now_ms: int) -> float:
         """Return the longest wait of the messages for which `linger` counts from the put."""
@@ -40,10 +42,9 @@ class LingerRules(NamedTuple):
         return _longest_wait_s(batch, now_ms) > self.spec.linger
 
     def _counts_from_claim(self, lease: Lease, now_ms: int) -> bool:
-        limits = self.spec.limits
-        if lease.attempt == 1 and not any(each.rate or each.rate_per_key for each in limits):
+        if lease.attempt == 1 and not self.is_throttled:
             return False
-        if lease.key is not None or any(each.concurrency_per_key for each in limits):
+        if lease.key is not None or any(each.concurrency_per_key for each in self.spec.limits):
             return False  # its lease can block the messages for which the batch would wait
         return self._is_early_attempt(lease, now_ms)
 

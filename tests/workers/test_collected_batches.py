@@ -69,10 +69,20 @@ def test_batch_collects_what_a_rate_admits(rows, limit):
     assert batches == [list(range(10)), list(range(10, 20))]
 
 
+@pytest.mark.parametrize("limit", [{"rate": "20/s"}, {"rate_per_key": "20/s", "key_header": "k"}])
+def test_batch_starts_when_a_rate_withholds_no_more_messages(rows, limit, monkeypatch):
+    monkeypatch.setattr("embedq.workers.claims._LINGER_POLL_S", 0.01)
+    rows.put_many(range(4), headers={"k": "a"})
+    rows.put(4, delay="1d")
+    batches = consume(rows, 10, **limit)
+    assert wait_until(lambda: batches) == [[0, 1, 2, 3]]
+
+
 @pytest.mark.parametrize(
     ("attempt", "message", "consumer"),
     [
         (1, {}, {}),
+        (1, {}, {"rate": "200/s"}),
         (1, {"ordering_key": "a"}, {"rate": "200/s"}),
         (1, {"max_attempts": 1}, {"rate": "200/s"}),
         (1, {}, {"rate": "200/s", "retry": RetryPolicy(give_up_on=ValueError)}),
