@@ -12,6 +12,7 @@ from embedq.clock import VirtualClock
 from embedq.errors import InvalidOption
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
+from tests.polling import wait_until
 
 FRAME = 'File "/srv/app.py", line {n}, in {name}\n'
 
@@ -96,6 +97,22 @@ def test_triage_counts_causes_and_redrive_moves_the_selected_ones(spark, path):
         assert sorted(again) == [b"10", b"9"]
         assert {letter.id for letter in queue.dead.list()} >= set(causes[0].ids)
         assert queue.stats().dead == 4
+
+
+def test_redrive_moves_the_messages_of_an_ordering_key_in_put_order(spark, tmp_path):
+    from embedq.spark.pipelines import redrive, triage
+
+    with Broker(tmp_path / "orders.db") as broker:
+        queue = broker.queue("orders")
+        queue.put(b"created", ordering_key="a")
+        queue.put(b"paid", ordering_key="a", ttl="100ms")
+        created = queue.get(timeout=0)
+        wait_until(lambda: queue.stats().dead)
+        created.reject("failed")
+        assert [letter.body for letter in queue.dead.list()] == [b"paid", b"created"]
+
+        redrive(spark, queue, queue.dead, [each.fingerprint for each in triage(spark, queue)])
+        assert [message.body for message in queue.peek(2)] == [b"created", b"paid"]
 
 
 def test_redrive_does_not_count_a_job_whose_unique_key_is_held(spark, tmp_path):

@@ -25,7 +25,7 @@ from embedq.support.database_url import is_postgres_url
 from embedq.support.fingerprints import error_location, fingerprint
 
 if TYPE_CHECKING:
-    from pyspark.sql import Column, DataFrame, SparkSession
+    from pyspark.sql import Column, DataFrame, Row, SparkSession
 
     from embedq import Queue
     from embedq.message import Receipt
@@ -157,7 +157,7 @@ def redrive(
 ) -> int:
     """Redrive the dead letters of one queue that match the given fingerprints.
 
-    Only ids pass through Spark. The host moves the messages and adds the header `redriven-from`.
+    Spark reads no bodies. The host moves the messages and adds the header `redriven-from`.
 
     Args:
         spark: The session.
@@ -181,23 +181,43 @@ def redrive(
             hint="pass fingerprints returned by triage()",
             argument="fingerprints",
         )
-    dead_letters = _read_dead_letters(spark, resolve_options(options, overrides, "options"))
-    matching = dead_letters.where(dead_letters.fingerprint.isin(list(fingerprints))).select(
-        "id", "group"
+    settings = resolve_options(options, overrides, "options")
+    dead_letters = _read_dead_letters(
+        spark, settings, f"{DEAD_LETTER_SCHEMA}, seq long, key string"
     )
+    matching = dead_letters.where(dead_letters.fingerprint.isin(list(fingerprints)))
     by_group: dict[str | None, list[str]] = {}
-    for row in matching.collect():
+    for row in _sort_within_keys(matching.select("id", "group", "seq", "key").collect()):
         by_group.setdefault(row["group"], []).append(row["id"])
     dead = cast("Redrivable", getattr(letters, "dead", letters))
     receipts = [dead.redrive(*ids, group=group, by=by) for group, ids in by_group.items()]
     return sum(not receipt.duplicate for group in receipts for receipt in group)
 
 
-def _read_dead_letters(spark: SparkSession, options: Mapping[str, str]) -> DataFrame:
+def _sort_within_keys(letters: list[Row]) -> list[Row]:
+    """Arrange the dead letters of each group and ordering key in put order.
+
+    The others keep the order of failure, in which a child job precedes its parent.
+    """
+    positions: dict[tuple[str | None, str], list[int]] = {}
+    for position, row in enumerate(letters):
+        if row["key"] is not None:
+            positions.setdefault((row["group"], row["key"]), []).append(position)
+    result = list(letters)
+    for of_key in positions.values():
+        rows = sorted((letters[position] for position in of_key), key=lambda row: row["seq"])
+        for position, row in zip(of_key, rows, strict=True):
+            result[position] = row
+    return result
+
+
+def _read_dead_letters(
+    spark: SparkSession, options: Mapping[str, str], schema: str = DEAD_LETTER_SCHEMA
+) -> DataFrame:
     """Return the dead letters with their fingerprints; `type` and `message` are never NULL."""
     register(spark)
     settings = {**options, "include": "dead"}
-    read = spark.read.format("embedq").options(**settings).schema(DEAD_LETTER_SCHEMA).load()
+    read = spark.read.format("embedq").options(**settings).schema(schema).load()
     return with_fingerprints(read, "reason", "detail")
 
 
