@@ -185,6 +185,9 @@ def test_later_work_takes_the_slot_again_until_it_ends(location, reported):
 def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
     done, lines, reply = threading.Event(), Queue(), Future()
 
+    async def await_reply():
+        await asyncio.wrap_future(reply)
+
     async def send_pings():
         while not done.is_set():
             await asyncio.to_thread(time.sleep, 0.005)
@@ -203,18 +206,16 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
             await asyncio.gather(in_thread(done), agather("child", [job.call(own_id)]))
             return
         other = await job.aenqueue(own_id)
-        if kind == "result":
-            await abortable(asyncio.to_thread(lambda: other.result(TIMEOUT_S)))
-        elif kind == "aresult":
-            await abortable(other.aresult(TIMEOUT_S))
-        elif kind == "event":
-            await abortable(asyncio.to_thread(done.wait, 2 * TIMEOUT_S))
-        elif kind == "reader":
-            await abortable(asyncio.to_thread(lambda: lines.get(timeout=2 * TIMEOUT_S)))
-        elif kind == "future":
-            await abortable(asyncio.wrap_future(reply))
-        elif kind == "pings":
-            await abortable(send_pings())
+        idle = {
+            "result": lambda: asyncio.to_thread(lambda: other.result(TIMEOUT_S)),
+            "aresult": lambda: other.aresult(TIMEOUT_S),
+            "event": lambda: asyncio.to_thread(done.wait, 2 * TIMEOUT_S),
+            "reader": lambda: asyncio.to_thread(lambda: lines.get(timeout=2 * TIMEOUT_S)),
+            "future": await_reply,
+            "pings": send_pings,
+        }
+        if kind in idle:
+            await abortable(idle[kind]())
         else:
             heartbeat = asyncio.create_task(in_thread(done))
             await await_for("go")
