@@ -25,7 +25,8 @@ class Block(NamedTuple):
 def pages() -> list[Path]:
     """List every page of the project."""
     tops = [path for path in ROOT.glob("*.md") if path.is_file()]
-    readmes = [ROOT / folder / "README.md" for folder in ("examples", "transports")]
+    folders = ("examples", "examples/clients", "transports")
+    readmes = [ROOT / folder / "README.md" for folder in folders]
     return sorted([*tops, *(ROOT / "docs").rglob("*.md"), *readmes])
 
 
