@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import re
 import socket
 import ssl
 from collections import Counter
@@ -19,7 +20,7 @@ from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakSet
 
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, StoreFailed, StoreFull
 from embedq.net import sockets
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, LoginRunner
@@ -32,6 +33,8 @@ from embedq.net.stream import Stream, StreamHandler, WriteCallback
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.support.fork import immortalise, on_fork
+from embedq.support.log_entries import LogEntry
+from embedq.support.printable import escape_controls
 
 _log = logging.getLogger("embedq.net")
 
@@ -518,6 +521,13 @@ _WARNING_INTERVAL_S: Final = 60.0
 #: established connections.
 _MAX_ACCEPTS_PER_ITERATION: Final = 2
 _MAX_HALF_CLOSED: Final = 64
+_MAX_FAULT_WARNINGS: Final = 32
+_MAX_FAULT_CHARS: Final = 300
+_LOGGED_ELSEWHERE: Final = frozenset(
+    {"defect", EmbedqError.code, StoreFailed.code, StoreFull.code}
+)
+#: The invalid input at the end of a fault's text. It can contain credentials.
+_HEX_DUMP: Final = r" \([0-9a-f]{2}( [0-9a-f]{2})*\)$"
 
 
 class Site(AliasOverrides):
@@ -582,6 +592,7 @@ class Site(AliasOverrides):
         self._pause: asyncio.Task[None] | None = None
         self._is_paused = False
         self._expects_puts_until = self._next_warning = self.now()
+        self._warned_faults: set[str] = set()
 
     @property
     def protocol(self) -> str:
@@ -865,15 +876,34 @@ class Site(AliasOverrides):
         if not connection.stream.has_ended:
             self.mark_half_closed(connection)
         self.count("closed", cause)
+        if cause == "frame_timeout":
+            self._warn_once(connection, cause, "expected the rest of a frame; check its lengths")
         self.bytes_in += connection.stream.bytes_in
         self.bytes_out += connection.stream.bytes_out
         if self._empty is not None and not self.connections and not self._empty.done():
             self._empty.set_result(None)
 
     def report_fault(self, connection: Connection, code: str, text: str) -> None:
-        """Count a protocol or session error and emit `connection_faulty`."""
+        """Count a protocol or session error, emit `connection_faulty`, and warn once per code."""
         self.count("fault", code)
         self.emit("connection_faulty", connection, reason=code, detail=text)
+        if code == "tls":
+            text = f"{text}; expected TLS 1.2 or newer, and certificates that each side trusts"
+        self._warn_once(connection, code, text)
+
+    def _warn_once(self, connection: Connection, code: str, text: str) -> None:
+        warned, events = self._warned_faults, self.network.backend.events
+        if code in warned or code in _LOGGED_ELSEWHERE or len(warned) >= _MAX_FAULT_WARNINGS:
+            return
+        warned.add(code)
+        fault = re.sub(_HEX_DUMP, "", f"{code}: {text}" if text else str(code))
+        if events.hide is not None:
+            fault = events.hide(fault)
+        message = (
+            f"listener {self.url} disconnected {connection.peer}: {fault[:_MAX_FAULT_CHARS]}. "
+            "Further faults of this kind are counted in the listener's stats, without a warning"
+        )
+        events.log(LogEntry(_log.name, logging.WARNING, escape_controls(message)))
 
     def disconnect(self, connection: Connection, cause: str) -> None:
         """Abort a connection that timed out or reads too slowly, and emit `connection_cut`."""

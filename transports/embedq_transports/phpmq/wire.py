@@ -376,6 +376,7 @@ class Wire:
         start = self._start if self._shape else self._offset
         self._close()
         text = "the connection closed in the middle of a message, which was dropped"
+        text += _expected_length(self.form or _DEFAULT_FORM)
         return [Fault(FaultCode.TRUNCATED, start, text)] if truncated else []
 
     def _step(self, data: bytes, events: list[Event]) -> bool:
@@ -428,10 +429,12 @@ class Wire:
             text = f"expected version 01, got {head[1:3].decode()}"
             raise _DecodeError(FaultCode.VERSION, text)
         kind = head[3:6].decode()
-        if not any(header.startswith(head[:6]) for header in self._shapes):
-            raise _DecodeError(FaultCode.TYPE, f"unexpected message type {kind}")
+        counts = " or ".join(each[6:].decode() for each in self._shapes if each[:6] == head[:6])
+        if not counts:
+            kinds = " or ".join(sorted({each[3:6].decode() for each in self._shapes}))
+            raise _DecodeError(FaultCode.TYPE, f"unexpected message type {kind}; expected {kinds}")
         text = f"invalid package count {head[6:].decode()} for message type {kind}"
-        raise _DecodeError(FaultCode.COUNT, text)
+        raise _DecodeError(FaultCode.COUNT, f"{text}; expected {counts}")
 
     def _packages(self, data: bytes, shape: Shape, events: list[Event]) -> bool:
         """Read the packages of a message. Return False if more input is needed."""
@@ -471,11 +474,11 @@ class Wire:
             if data[position] != _P:
                 raise _DecodeError(FaultCode.PACKAGE, _NO_PACKAGE)
             text = f"unexpected or duplicate package in message type {shape.kind:03d}"
-            raise _DecodeError(FaultCode.PACKAGE, text)
+            packages = ", ".join(f"P{each:02d}" for each in shape.packages)
+            raise _DecodeError(FaultCode.PACKAGE, f"{text}; expected one each of {packages}")
         if length < 0:
-            raise _DecodeError(
-                FaultCode.NUMBER, f"the length of package {kind:02d} is not a number"
-            )
+            text = f"the length of package {kind:02d} is not a number"
+            raise _DecodeError(FaultCode.NUMBER, text + _expected_length(form))
         if length > self._max_length[kind] or (kind == ID and not length):
             text = f"invalid length {length} of package {kind:02d}"
             text += f"; the limit is {self._max_length[kind]}"
@@ -543,6 +546,10 @@ class Wire:
         if message is Dispatch:
             return Dispatch(queue, content, id, ttl)
         return Requeue(queue, id, ttl or 0)
+
+
+def _expected_length(form: Form) -> str:
+    return f"; expected each length in bytes, zero-padded to {form.width - _PREFIX_BYTES} digits"
 
 
 @lru_cache(maxsize=1024)
