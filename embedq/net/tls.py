@@ -52,6 +52,9 @@ class TLS:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
+        # TLS 1.3 sends session tickets after the handshake. A client that closes without reading
+        # them resets the connection, which discards the data that is still in transit.
+        context.num_tickets = 0
         for name in ("cert", "key", "ca"):
             path = getattr(self, name)
             if path is not None and not os.path.isfile(path):  # noqa: PTH113  # never raises

@@ -20,7 +20,11 @@ from cryptography.hazmat.primitives.serialization import (
 from embedq import InvalidOption
 from embedq.net import TLS
 from embedq.net.tls import TLSLayer
+from embedq.platform.sockets import reset_at_close
+from embedq_transports.phpmq import wire as phpmq
+from embedq_transports.sspq import wire as sspq
 from tests.conformance.transport_suite import Dialect, TransportSuite, dial, is_disconnected
+from tests.interop.adapters import ADAPTERS, QUEUE
 from tests.interop.tls_client import TlsClient
 from tests.net.client import Client
 from tests.net.lines import LINES, LinesSession
@@ -249,3 +253,86 @@ def test_frame_timeout_covers_a_partial_record(listen, certs, clock, cut):
     assert listener.stats.closed == {"frame_timeout": 1}
     for each in (slow, stalls):
         each.socket.close()
+
+
+@pytest.fixture(params=["TLSv1_3", "TLSv1_3 mutual", "TLSv1_2", "TLSv1_2 mutual"])
+def settings(request, certs) -> tuple[TLS, ssl.SSLContext]:
+    """A listener's settings and a matching client context, with or without a certificate."""
+    version, *mutual = request.param.split()
+    client = context(certs, own=2 if mutual else None)
+    client.maximum_version = ssl.TLSVersion[version]
+    return TLS(certs / "pair-1.pem", ca=certs / "ca-2.pem" if mutual else None), client
+
+
+def connect(listener, client: ssl.SSLContext, session=None) -> ssl.SSLSocket:
+    return client.wrap_socket(dial(listener), server_hostname="localhost", session=session)
+
+
+@pytest.mark.parametrize("protocol", ["PHPMQ", "SSPQ"])
+def test_publisher_that_never_reads_loses_nothing(broker, settings, protocol):
+    tls, client = settings
+    queue, body = broker.queue(QUEUE), bytes(2000)
+    frames = {
+        "PHPMQ": phpmq.encode(phpmq.Publish(QUEUE.encode(), body)),
+        "SSPQ": sspq.encode(sspq.Send(payload=body, retries=3)),
+    }
+    listener = broker.listen(ADAPTERS[protocol].url, tls=tls)
+    with connect(listener, client) as publisher:
+        publisher.sendall(frames[protocol] * 500)
+    wait_until(lambda: listener.stats.closed)
+    assert queue.stats().stored == 500
+
+
+def test_no_protocol_sends_anything_after_the_handshake(broker, settings):
+    tls, client = settings
+    for url in filter(None, (each.url for each in ADAPTERS.values())):
+        listener = broker.listen(url, tls=tls)
+        with connect(listener, client) as wrapped, socket.socket(fileno=wrapped.detach()) as raw:
+            raw.settimeout(30)
+            raw.shutdown(socket.SHUT_WR)
+            with raw.makefile("rb") as reader:
+                data = reader.read()
+        assert len(data) == 5 + int.from_bytes(data[3:5]), f"{url} must send only close_notify"
+
+
+def test_client_that_offers_a_saved_session_connects(listen, settings):
+    tls, client = settings
+
+    class WithTickets(TLS):
+        def context(self):
+            context = super().context()
+            context.num_tickets = 2
+            return context
+
+    other, listener = listen(tls=WithTickets(tls.cert, ca=tls.ca)), listen(tls=tls)
+    session, reused = None, []
+    for each in (other, other, listener, listener):
+        with connect(each, client, session) as sock:
+            sock.sendall(b"PUT q x\n")
+            assert sock.recv(100).startswith(b"STORED")
+            session = sock.session
+            reused.append(sock.session_reused)
+    assert reused == [False, True, False, client.maximum_version == ssl.TLSVersion.TLSv1_2]
+
+
+@pytest.mark.parametrize("resets", [True, False])
+def test_health_checks_log_nothing(broker, certs, caplog, resets):
+    for url in filter(None, (each.url for each in ADAPTERS.values())):
+        plain, secure = broker.listen(url), broker.listen(url, tls=TLS(certs / "pair-1.pem"))
+        for check in (dial(plain), dial(secure), connect(secure, context(certs))):
+            with check:
+                reset_at_close(check, on=resets)
+        for listener in (plain, secure):
+            wait_until(lambda listener=listener: not listener.stats.connections)
+    broker.stop()
+    assert not caplog.records
+
+
+def test_plaintext_is_logged_with_the_expected_protocol(broker, listen, certs, caplog):
+    with dial(listen(tls=TLS(certs / "pair-1.pem"))) as client:
+        client.sendall(b"hello, world\n")
+        assert is_disconnected(client)
+    broker.stop()
+    (record,) = caplog.records
+    assert (record.name, record.levelname) == ("embedq.net", "WARNING")
+    assert "TLS 1.2" in record.message
