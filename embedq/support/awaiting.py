@@ -116,10 +116,10 @@ def is_work(task: Task[Any], future: Future[Any]) -> bool:
     """Return whether a future that a task awaits belongs to an executor or a subprocess."""
     calls = _enclosed(_callbacks(future), "_chain_future.<locals>._call_check_cancel", "source")
     if calls:
-        is_wrapped = any("wrap_future" in frame.f_code.co_names for frame in frames(task))
-        if is_wrapped and not calls[0].running():
-            return False  # the application's own future may belong to no executor
-        return not _is_only_waiting(calls[0])
+        if calls[0].running() or calls[0].done():
+            return not _is_only_waiting(calls[0])
+        # Otherwise it is queued in an executor, or is the application's own future.
+        return any("run_in_executor" in frame.f_code.co_names for frame in frames(task))
     return any(
         _module(frame) == "asyncio.subprocess"
         or frame.f_code.co_name == "run_sync_in_worker_thread"  # anyio
@@ -144,12 +144,12 @@ def _is_only_waiting(call: ExecutorFuture[Any]) -> bool:
     for innermost in sys._current_frames().values():  # noqa: SLF001
         if _module(innermost).startswith(("threading", "embedq.")) and _call_of(innermost) is call:
             stack = [frame for frame, _ in traceback.walk_stack(innermost)]
-            others = [each for each in map(_module, stack) if each not in _THREAD_MODULES]
-            if not others or "embedq.jobs.handle" in others:
+            others = [frame for frame in stack if _module(frame) not in _THREAD_MODULES]
+            if not others or "embedq.jobs.handle" in map(_module, others):
                 return True
-            # A deeper call can be that of a library, whose own threads do the work.
+            # A second module can be a library, whose own threads do the work.
             reads_queue = any(frame.f_code.co_qualname == "Queue.get" for frame in stack)
-            return reads_queue and len(others) == 1
+            return reads_queue and len(set(map(_module, others))) == 1
     return False
 
 

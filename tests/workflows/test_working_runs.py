@@ -185,8 +185,8 @@ def test_later_work_takes_the_slot_again_until_it_ends(location, reported):
 def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
     done, lines, reply = threading.Event(), Queue(), Future()
 
-    async def await_reply():
-        await asyncio.wrap_future(reply)
+    def read_lines():
+        return [lines.get(timeout=2 * TIMEOUT_S) for _ in range(1)]
 
     async def send_pings():
         while not done.is_set():
@@ -210,8 +210,8 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
             "result": lambda: asyncio.to_thread(lambda: other.result(TIMEOUT_S)),
             "aresult": lambda: other.aresult(TIMEOUT_S),
             "event": lambda: asyncio.to_thread(done.wait, 2 * TIMEOUT_S),
-            "reader": lambda: asyncio.to_thread(lambda: lines.get(timeout=2 * TIMEOUT_S)),
-            "future": await_reply,
+            "reader": lambda: asyncio.to_thread(read_lines),
+            "future": lambda: asyncio.wrap_future(reply),
             "pings": send_pings,
         }
         if kind in idle:
