@@ -30,6 +30,8 @@ class LingerRules(NamedTuple):
 
     def waited_s(self, batch: Sequence[Lease], now_ms: int) -> float:
         """Return the longest wait of the messages for which `linger` counts from the put."""
+        if self._exhausts_rate(batch):
+            return _longest_wait_s(batch, now_ms)
         from_put = [each for each in batch if not self._counts_from_claim(each, now_ms)]
         return _longest_wait_s(from_put, now_ms)
 
@@ -40,6 +42,12 @@ class LingerRules(NamedTuple):
         if all(self._is_early_attempt(each, now_ms) for each in claimed):
             return False
         return _longest_wait_s(batch, now_ms) > self.spec.linger
+
+    def _exhausts_rate(self, batch: Sequence[Lease]) -> bool:
+        """Return whether the rate can admit no further message before `linger` ends."""
+        rates = [each.rate for each in self.spec.limits if each.rate]
+        linger_ms = self.spec.linger * 1000
+        return any(len(batch) >= rate.count and rate.period_ms > linger_ms for rate in rates)
 
     def _counts_from_claim(self, lease: Lease, now_ms: int) -> bool:
         if lease.attempt == 1 and not self.is_throttled:

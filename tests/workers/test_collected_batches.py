@@ -78,6 +78,12 @@ def test_batch_starts_when_a_rate_withholds_no_more_messages(rows, limit, monkey
     assert wait_until(lambda: batches) == [[0, 1, 2, 3]]
 
 
+def test_batch_starts_when_it_has_the_quota_of_a_long_period(rows):
+    rows.put_many(range(4))
+    batches = consume(rows, 10, rate="3/h")
+    assert wait_until(lambda: batches) == [[0, 1, 2]]
+
+
 @pytest.mark.parametrize(
     ("attempt", "message", "consumer"),
     [
