@@ -108,11 +108,13 @@ def test_redrive_moves_the_messages_of_an_ordering_key_in_put_order(spark, tmp_p
         queue.put(b"paid", ordering_key="a", ttl="100ms")
         created = queue.get(timeout=0)
         wait_until(lambda: queue.stats().dead)
+        queue.put(b"child")
+        queue.get(timeout=0).reject("failed")
         created.reject("failed")
-        assert [letter.body for letter in queue.dead.list()] == [b"paid", b"created"]
+        assert [letter.body for letter in queue.dead.list()] == [b"paid", b"child", b"created"]
 
         redrive(spark, queue, queue.dead, [each.fingerprint for each in triage(spark, queue)])
-        assert [message.body for message in queue.peek(2)] == [b"created", b"paid"]
+        assert [message.body for message in queue.peek(3)] == [b"child", b"created", b"paid"]
 
 
 def test_redrive_does_not_count_a_job_whose_unique_key_is_held(spark, tmp_path):

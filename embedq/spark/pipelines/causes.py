@@ -195,20 +195,20 @@ def redrive(
 
 
 def _sort_within_keys(letters: list[Row]) -> list[Row]:
-    """Arrange the dead letters of each group and ordering key in put order.
+    """Move each dead letter behind the earlier messages of its group and ordering key.
 
-    The others keep the order of failure, in which a child job precedes its parent.
+    Otherwise they keep the order of failure, in which a child job precedes its parent.
     """
-    positions: dict[tuple[str | None, str], list[int]] = {}
-    for position, row in enumerate(letters):
-        if row["key"] is not None:
-            positions.setdefault((row["group"], row["key"]), []).append(position)
-    result = list(letters)
-    for of_key in positions.values():
-        rows = sorted((letters[position] for position in of_key), key=lambda row: row["seq"])
-        for position, row in zip(of_key, rows, strict=True):
-            result[position] = row
-    return result
+    latest: dict[tuple[str | None, str], int] = {}
+    placed: list[tuple[int, Row]] = []
+    for position, row in sorted(enumerate(letters), key=lambda each: each[1]["seq"]):
+        if row["key"] is None:
+            placed.append((position, row))
+        else:
+            key = row["group"], row["key"]
+            latest[key] = max(position, latest.get(key, 0))
+            placed.append((latest[key], row))
+    return [row for _, row in sorted(placed, key=lambda each: each[0])]
 
 
 def _read_dead_letters(
