@@ -60,7 +60,6 @@ def serve(
         server_header=False,
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
-    logging.getLogger("uvicorn.error").addFilter(_is_not_upgrade_warning)
     server = uvicorn.Server(config)
     stopping = threading.Event()
     sampler = threading.Thread(
@@ -74,12 +73,15 @@ def serve(
     previous = {
         each: signal.signal(each, request_exit) for each in (signal.SIGINT, signal.SIGTERM)
     }
+    server_log = logging.getLogger("uvicorn.error")
+    server_log.addFilter(_is_not_upgrade_warning)
     try:
         sampler.start()
         on_ready()
         server.run([listener])
     finally:
         stopping.set()
+        server_log.removeFilter(_is_not_upgrade_warning)
         for number, handler in previous.items():
             signal.signal(number, handler)
         sampler.join(_SHUTDOWN_TIMEOUT_S)
