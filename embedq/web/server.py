@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import uvicorn
@@ -15,13 +16,12 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.web.application import Dashboard
+from embedq.web.http_parser import HEAD_BYTES, h11_with_fallback
 from embedq.web.monitor import Monitor
 from embedq.web.root_path import with_root_path
 
 _SAMPLE_EVERY_S: Final = 2.0
 _SHUTDOWN_TIMEOUT_S: Final = 5
-#: The limit of a request's URL and headers. Cookies can exceed h11's default of 16 KiB.
-_HEAD_BYTES: Final = 1 << 20
 _SCHEME_AND_HOST: Final = re.compile("(?i)^https?://[^/]*")
 _log = logging.getLogger("embedq.web")
 
@@ -49,17 +49,18 @@ def serve(
     root_path: str = "",
 ) -> None:
     """Serve until SIGINT or SIGTERM. Must be called from the main thread."""
-    config = uvicorn.Config(
-        _normalize_requests(with_root_path(dashboard, root_path)),
+    configure = partial(
+        uvicorn.Config,
         access_log=False,  # a URL can contain the token
         log_level="warning",
         lifespan="off",
-        http="h11",  # httptools drops the body of a request that offers an upgrade
-        h11_max_incomplete_event_size=_HEAD_BYTES,
+        h11_max_incomplete_event_size=HEAD_BYTES,
         ws="none",
         server_header=False,
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
+    app = with_root_path(dashboard, root_path)
+    config = configure(_normalize_requests(app), http=h11_with_fallback(configure(app)))
     server = uvicorn.Server(config)
     stopping = threading.Event()
     sampler = threading.Thread(

@@ -106,3 +106,19 @@ def test_command_serves_the_requests_that_httptools_accepts(command):
     assert command.send("GET", icon, {"Cookie": "a=" + "b" * 600_000}).status == 200
     for target in (f"{icon}?{'a' * 60_000}", f"http://localhost{icon}?a=b"):
         assert command.send("GET", target, {}).status == 200
+
+
+@pytest.mark.slow
+@needs("fork")
+def test_command_serves_a_proxy_that_repeats_the_host_header(command):
+    def post(path, headers, body):
+        headers = API | {"Host": "localhost", "host": "localhost"} | headers
+        return command.send("POST", f"/api/v1/jobs{path}", headers, body)
+
+    created = post("", {}, b'{"job": "shop.approve"}')
+    assert created.status == 201
+    job_id = json.loads(created.body)["id"]
+    # httptools serves this connection, so a missing body must still have no effect.
+    assert post(f"/{job_id}/signals/approval", OFFER | LENGTH, None).status == 400
+    command.broker.get_job(job_id).signal("approval", 42)
+    assert command.broker.get_job(job_id).result(timeout=TIMEOUT_S) == 42

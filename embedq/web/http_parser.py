@@ -1,0 +1,51 @@
+"""Select uvicorn's HTTP parser for each connection of `embedq web`.
+
+httptools drops the body of a request that offers an upgrade, so h11 is the default. h11 refuses
+some requests that httptools accepts, such as those of a proxy that repeats the Host header.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+import h11
+import uvicorn
+from uvicorn.protocols.http.auto import AutoHTTPProtocol
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+#: The limit of a request's URL and headers. Cookies can exceed h11's default of 16 KiB.
+HEAD_BYTES: Final = 1 << 20
+
+
+def h11_with_fallback(fallback: uvicorn.Config) -> type[asyncio.Protocol]:
+    """Return a protocol that passes a connection to `fallback` if h11 refuses its first bytes."""
+
+    class Protocol(H11Protocol):
+        def __init__(self, **arguments: Any) -> None:  # noqa: ANN401
+            super().__init__(**arguments)
+            self._fallback_arguments = arguments | {"config": fallback}
+            self._is_selected = False
+
+        def data_received(self, data: bytes) -> None:
+            if self._is_selected or _is_accepted_by_h11(data):
+                self._is_selected = True
+                super().data_received(data)
+                return
+            self.connections.discard(self)
+            protocol = AutoHTTPProtocol(**self._fallback_arguments)
+            self.transport.set_protocol(protocol)
+            protocol.connection_made(self.transport)
+            protocol.data_received(data)
+
+    return Protocol
+
+
+def _is_accepted_by_h11(data: bytes) -> bool:
+    parser = h11.Connection(h11.SERVER, HEAD_BYTES)
+    parser.receive_data(data)
+    try:
+        parser.next_event()
+    except h11.RemoteProtocolError:
+        return False
+    return True
