@@ -3,7 +3,7 @@
 // Listener: phpmq://127.0.0.1:9100?receipts=true
 // Usage:    php client.php tcp://127.0.0.1:9100 TEXT
 
-const PUBLISH = 1, CONSUME = 2, ACK = 4;  // Message types
+const PUBLISH = 1, CONSUME = 2, DISPATCH = 3, ACK = 4, RECEIPT = 5;  // Message types
 const QUEUE = 1, BODY = 2, ID = 3, WINDOW = 4;  // Package kinds
 
 function send($socket, int $type, array $packages): void
@@ -29,10 +29,15 @@ function read_exactly($socket, int $length): string
     return $data;
 }
 
-function receive($socket): array
+function receive($socket, int $expected): array
 {
-    $packages = [];
-    for ($count = (int) substr(read_exactly($socket, 8), 6); $count > 0; $count--) {
+    [$type, $count] = sscanf(read_exactly($socket, 8), 'H01%3d%2d');
+    if ($type !== $expected) {
+        throw new RuntimeException(
+            "Received message type $type instead of $expected. After CONSUME, publish on a second connection."
+        );
+    }
+    for ($packages = []; $count > 0; $count--) {
         $header = read_exactly($socket, 32);
         $packages[(int) substr($header, 1, 2)] = read_exactly($socket, (int) substr($header, 3));
     }
@@ -44,10 +49,10 @@ $socket = stream_socket_client($address) or exit(1);  // PHP reports the reason.
 stream_set_timeout($socket, 30);
 
 send($socket, PUBLISH, [QUEUE => 'orders', BODY => $text]);
-receive($socket);  // The receipt: the message is on disk.
+receive($socket, RECEIPT);  // The message is on disk.
 
 send($socket, CONSUME, [QUEUE => 'orders', WINDOW => '1']);
-$message = receive($socket);
+$message = receive($socket, DISPATCH);
 echo $message[BODY], "\n";
 send($socket, ACK, [QUEUE => 'orders', ID => $message[ID]]);
 
