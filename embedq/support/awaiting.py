@@ -119,7 +119,8 @@ def is_work(task: Task[Any], future: Future[Any]) -> bool:
         if calls[0].running() or calls[0].done():
             return not _is_only_waiting(calls[0])
         # Otherwise it is queued in an executor, or is the application's own future.
-        return any("run_in_executor" in frame.f_code.co_names for frame in frames(task))
+        names = {name for frame in frames(task) for name in frame.f_code.co_names}
+        return "run_in_executor" in names and "wrap_future" not in names
     return any(
         _module(frame) == "asyncio.subprocess"
         or frame.f_code.co_name == "run_sync_in_worker_thread"  # anyio

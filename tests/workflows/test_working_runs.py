@@ -180,10 +180,15 @@ def test_later_work_takes_the_slot_again_until_it_ends(location, reported):
 
 
 @pytest.mark.parametrize(
-    "kind", ["gather", "result", "aresult", "event", "reader", "future", "pings", "background"]
+    "kind",
+    ["gather", "result", "aresult", "event", "reader", "future", "reply", "pings", "background"],
 )
 def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
     done, lines, reply = threading.Event(), Queue(), Future()
+
+    async def send_request():
+        await asyncio.get_running_loop().run_in_executor(None, int)
+        await asyncio.wrap_future(reply)
 
     def read_lines():
         return [lines.get(timeout=2 * TIMEOUT_S) for _ in range(1)]
@@ -212,6 +217,7 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
             "event": lambda: asyncio.to_thread(done.wait, 2 * TIMEOUT_S),
             "reader": lambda: asyncio.to_thread(read_lines),
             "future": lambda: asyncio.wrap_future(reply),
+            "reply": send_request,
             "pings": send_pings,
         }
         if kind in idle:
