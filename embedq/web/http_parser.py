@@ -16,22 +16,29 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 #: The limit of a request's URL and headers. Cookies can exceed h11's default of 16 KiB.
 HEAD_BYTES: Final = 1 << 20
+#: An incomplete head is parsed again after each read, but only up to this size.
+_REPARSED_BYTES: Final = 1 << 16
 
 
 def h11_with_fallback(fallback: uvicorn.Config) -> type[asyncio.Protocol]:
-    """Return a protocol that passes a connection to `fallback` if h11 refuses its first bytes."""
+    """Return a protocol that passes a connection to `fallback` if h11 refuses a request."""
 
     class Protocol(H11Protocol):
         def __init__(self, **arguments: Any) -> None:  # noqa: ANN401
             super().__init__(**arguments)
             self._fallback_arguments = arguments | {"config": fallback}
-            self._is_selected = False
 
         def data_received(self, data: bytes) -> None:
-            if self._is_selected or _is_accepted_by_h11(data):
-                self._is_selected = True
-                super().data_received(data)
-                return
+            if self.conn.their_state is h11.IDLE:
+                buffered, _ = self.conn.trailing_data
+                if len(buffered) <= _REPARSED_BYTES and not _is_accepted_by_h11(buffered + data):
+                    self._fall_back(buffered + data)
+                    return
+            super().data_received(data)
+
+        def _fall_back(self, data: bytes) -> None:
+            if self.timeout_keep_alive_task is not None:
+                self.timeout_keep_alive_task.cancel()
             self.connections.discard(self)
             protocol = AutoHTTPProtocol(**self._fallback_arguments)
             self.transport.set_protocol(protocol)

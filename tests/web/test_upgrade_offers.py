@@ -115,6 +115,7 @@ def test_command_serves_a_proxy_that_repeats_the_host_header(command):
         headers = API | {"Host": "localhost", "host": "localhost"} | headers
         return command.send("POST", f"/api/v1/jobs{path}", headers, body)
 
+    assert command.send("GET", "/healthz", {}).status == 200
     created = post("", {}, b'{"job": "shop.approve"}')
     assert created.status == 201
     job_id = json.loads(created.body)["id"]
