@@ -165,7 +165,8 @@ def test_error_of_requests_keeps_its_response_but_no_credentials():
 
 def test_errors_of_libraries_with_special_constructors():
     headers = email.message_from_string("Retry-After: 7")
-    with urllib.error.HTTPError("http://localhost/", 404, "Not Found", headers, None) as error:
+    body = io.BytesIO()  # Python 3.11.2 would replace None with a text stream
+    with urllib.error.HTTPError("http://localhost/", 404, "Not Found", headers, body) as error:
         rebuilt = again(error)
     with rebuilt:
         assert rebuilt.read() == b""
