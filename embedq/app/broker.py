@@ -542,6 +542,10 @@ class Broker:
             retry: The `RetryPolicy` for failed attempts. The default allows five attempts within
                 15 seconds; see `RetryPolicy.for_duration` for a longer period.
             timeout: The time limit of one attempt of this job. By default, there is none.
+            at_most_once: If true, a call that has started never starts again by itself. Any
+                failure or interruption makes it a dead letter.
+            interruptible: If true, a forced cancellation stops a running call as a timeout does.
+                A thread can only be abandoned.
             priority: The priority of its calls, from 0 (the default) to 9 (the highest).
             result_ttl: How long a successful job and its result are kept (default 1 day).
             retain: How long the job's queue keeps finished calls and their history, including

@@ -69,6 +69,8 @@ class JobOptions(QueueWideOptions, total=False):
     queue: str
     retry: RetryPolicy | None
     timeout: Duration | None
+    at_most_once: bool
+    interruptible: bool
     priority: int
     result_ttl: Duration
     retain: Duration | None
@@ -130,6 +132,8 @@ class Job(Generic[P, C, R]):
         self.is_async = is_async(function)
         self.retry = options.get("retry")
         self.timeout = parse_timeout(options.get("timeout"))
+        self.at_most_once = options.get("at_most_once", False)
+        self.interruptible = options.get("interruptible", False)
         self.store_result = options.get("store_result", True)
         self.strict_replay = options.get("strict_replay", False)
         level = options.get("job_logs")
