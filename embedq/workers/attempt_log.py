@@ -79,11 +79,14 @@ class AttemptLog:
         if invocation.is_interrupted:
             with suppress(Exception):  # A broken log handler must not prevent settlement.
                 self._explain_interruption(invocation, settlements, seconds)
+        write: Callable[..., object] = self._record
+        if invocation.sentry_scopes is not None:
+            write = partial(invocation.sentry_scopes.call, write)
         if variables := self._hooks.variables:
             headers = common_headers([lease.message.headers for lease in invocation.leases])
-            context_with(variables, headers).run(self._record, invocation, settlements, seconds)
+            context_with(variables, headers).run(write, invocation, settlements, seconds)
         else:
-            self._record(invocation, settlements, seconds)
+            write(invocation, settlements, seconds)
 
     def _record(
         self,

@@ -3,11 +3,15 @@
 import json
 import logging
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 import sentry_sdk
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.integrations.threading import ThreadingIntegration
 from sentry_sdk.transport import Transport
 
 from embedq import Broker, RetryPolicy
@@ -175,3 +179,57 @@ def test_final_failures_are_not_rate_limited(events):
         broker.jobs.enqueue_many(job.call(f"/missing/{n}") for n in range(25))
         broker.join(60)
     assert len(events) == 25
+
+
+SCOPES = """
+import sentry_sdk
+release = threading.Event()
+broker.on_worker_start(lambda: sentry_sdk.set_tag("start", "b"))
+
+@broker.around_handler
+def tag():
+    sentry_sdk.set_tag("hook", "c")
+    yield
+
+@broker.job(retry=RetryPolicy(max_attempts=1), {options})
+{keyword} export(user):
+    if user:
+        sentry_sdk.set_user(dict(id=user))
+        sentry_sdk.get_current_scope().set_tag("own", user)
+        {statement}
+    found = sentry_sdk.get_isolation_scope().apply_to_event(dict(), dict())
+    found = sentry_sdk.get_current_scope().apply_to_event(found, dict())
+    return [found.get("user"), found["tags"]]
+"""
+
+
+@pytest.mark.parametrize(
+    ("keyword", "options", "statement"),
+    [
+        ("def", "", "raise ValueError"),
+        ("async def", "", "raise ValueError"),
+        slow("def", PROCESS, "raise ValueError"),
+        slow("def", "timeout=1", "release.wait(60)"),
+        slow("async def", PROCESS, "raise ValueError"),
+    ],
+)
+def test_each_call_has_its_own_scope(tmp_path, events, keyword, options, statement):
+    sentry_sdk.get_client().integrations["threading"] = ThreadingIntegration()
+    source = SCOPES.format(keyword=keyword, options=options, statement=statement)
+    with (
+        patch.object(threading.Thread, "start", threading.Thread.start),
+        patch.object(ThreadPoolExecutor, "submit", ThreadPoolExecutor.submit),
+        sentry_sdk.isolation_scope(),
+    ):
+        ThreadingIntegration.setup_once()
+        with App(tmp_path, source, planted=IN_WORKER) as app:
+            app.module.export.enqueue("ann")
+            until(lambda: events)
+            app.module.release.set()
+            assert app.module.export.enqueue("").result(60) == [None, {"start": "b", "hook": "c"}]
+            sentry_sdk.capture_message("application")
+    failure, message = events
+    assert (message.get("user"), message["tags"]) == (None, {"start": "b"})
+    if options != PROCESS:  # the application reports the failure of a worker process
+        assert failure["user"] == {"id": "ann"}
+        assert failure["tags"] == {"start": "b", "hook": "c", "own": "ann"}
