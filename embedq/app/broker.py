@@ -51,7 +51,13 @@ if TYPE_CHECKING:
     from embedq.broker.backend import Backend
     from embedq.broker.monitoring.history import QueueInterval
     from embedq.jobs.handle import JobHandle
-    from embedq.jobs.job import Job, JobDecorator, JobOptions
+    from embedq.jobs.job import (
+        Job,
+        JobDecorator,
+        JobOptions,
+        OptionsWithoutSpark,
+        SparkJobDecorator,
+    )
     from embedq.jobs.registry import Jobs
     from embedq.jobs.status import JobStatus
     from embedq.net.auth import Authenticator, Credentials
@@ -438,13 +444,14 @@ class Broker:
         """Decorate a function that each process calls before it runs handlers.
 
         Args:
-            hook: A plain function without parameters. It runs in the application when the
-                consumers start, and once in each worker process.
+            hook: A function without parameters. It runs in the application when the consumers
+                start, and once in each worker process. An `async def` function runs on the event
+                loop of the async handlers.
             import_in_workers: Make each worker process import the module, or call the application
                 factory, that registers the hook. The module of the handlers is always imported.
 
         Raises:
-            InvalidOption: The hook takes arguments, is async or yields.
+            InvalidOption: The hook takes arguments or yields.
         """
         check_flag(import_in_workers, "import_in_workers")
         return self.consumers.hooks.on_worker_start(hook, import_in_workers=import_in_workers)
@@ -453,12 +460,12 @@ class Broker:
         """Decorate a function that each process calls after its last handler.
 
         Args:
-            hook: A plain function without parameters. Its exceptions are logged.
+            hook: A `def` or `async def` function without parameters. Its exceptions are logged.
             import_in_workers: Make each worker process import the module, or call the application
                 factory, that registers the hook. The module of the handlers is always imported.
 
         Raises:
-            InvalidOption: The hook takes arguments, is async or yields.
+            InvalidOption: The hook takes arguments or yields.
         """
         check_flag(import_in_workers, "import_in_workers")
         return self.consumers.hooks.on_worker_stop(hook, import_in_workers=import_in_workers)
@@ -513,6 +520,10 @@ class Broker:
             return self._jobs
 
     @overload
+    def job(  # type: ignore[overload-overlap]
+        self, /, *, spark: Callable[[], Any], **options: Unpack[OptionsWithoutSpark]
+    ) -> SparkJobDecorator: ...
+    @overload
     def job(
         self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
     ) -> Job[P, Coroutine[Any, Any, R], R]: ...
@@ -561,14 +572,21 @@ class Broker:
             limit_key: A function that receives the job's arguments and returns its limit key.
 
         Returns:
-            The `Job`, or a decorator if `function` is omitted.
+            The `Job`, or a decorator if `function` is omitted. The decorator accepts further
+            options, which take precedence: `@job(timeout="30m")`.
 
         Raises:
             InvalidOption: An option is invalid or conflicts with another job in the queue.
         """
-        if function is None:
-            return lambda function: self.jobs.add(function, options)
-        return self.jobs.add(function, options)
+        if function is not None:
+            return self.jobs.add(function, options)
+
+        def decorate(function: Any = ..., **further: Unpack[JobOptions]) -> object:  # noqa: ANN401
+            if function is ...:
+                return self.job(**options | further)
+            return self.jobs.add(function, options | further)
+
+        return decorate
 
     @overload
     def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]: ...
@@ -674,9 +692,9 @@ class Broker:
         if not (is_importing_handlers() or (is_frozen_child() and current_origin())):
             self._start()
 
-    def _start(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+    def _start(self) -> None:
         self._prepare_start()
-        self._lifecycle.start(loop)
+        self._lifecycle.start()
 
     def _prepare_start(self) -> None:
         self.holder.check_fork()
@@ -786,12 +804,12 @@ class Broker:
             self.stop()
 
     async def __aenter__(self) -> Self:
-        """Start the broker, running async handlers on the current event loop."""
+        """Start the broker, running async handlers and hooks on the current event loop."""
         import asyncio  # noqa: PLC0415
 
-        loop = asyncio.get_running_loop()
         await asyncio.to_thread(self.holder.open, reopen=True)
-        self._start(loop)
+        self._prepare_start()
+        await self._lifecycle.astart()
         return self
 
     async def __aexit__(self, *_: object) -> None:

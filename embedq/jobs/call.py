@@ -17,7 +17,7 @@ from embedq.limits import Limits
 from embedq.message import Draft
 from embedq.propagation import Captured, with_headers
 
-R = TypeVar("R")
+R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
 _job, _body, _options, _context = map(attrgetter, ("job", "body", "options", "context"))
 

@@ -52,7 +52,8 @@ else:
     job_context = lazy_module("embedq.jobs.context", globals())
     failures = lazy_module("embedq.jobs.failures", globals())
 
-R = TypeVar("R")
+R = TypeVar("R", covariant=True)  # noqa: PLC0105
+T = TypeVar("T")
 _log = logging.getLogger("embedq.jobs")
 #: The queues and jobs for which this process has warned of a deadlock.
 _warned: set[tuple[str, str]] = set()
@@ -490,7 +491,7 @@ def job_seq(
         raise JobNotFound(message, hint=hint) from None
 
 
-def existing(record: R | None, id: str) -> R:
+def existing(record: T | None, id: str) -> T:
     """Return `record`, or raise JobNotFound if it is None."""
     if record is None:
         raise JobNotFound(

@@ -49,21 +49,24 @@ _RESULT_TTL_MAX_S: Final = 36_500 * 86_400
 _SPARK: Final = "spark"
 
 
-class QueueWideOptions(TypedDict, total=False):
-    """The options of `Broker.job` that configure the consumer of the job's queue."""
-
+class _PoolOptions(TypedDict, total=False):
     concurrency: int
     pool: str | None
     prefetch: int | None
     max_messages: int | None
     max_rss: int | str | None
     max_age: Duration | None
-    spark: Callable[[], Any] | None
     spark_session: Literal["isolated", "shared"] | None
 
 
-class JobOptions(QueueWideOptions, total=False):
-    """The keyword options of `Broker.job`."""
+class QueueWideOptions(_PoolOptions, total=False):
+    """The options of `Broker.job` that configure the consumer of the job's queue."""
+
+    spark: Callable[[], Any] | None
+
+
+class OptionsWithoutSpark(_PoolOptions, total=False):
+    """The keyword options of `Broker.job`, for a signature that requires `spark`."""
 
     name: str
     queue: str
@@ -82,6 +85,10 @@ class JobOptions(QueueWideOptions, total=False):
     concurrency_per_key: int | None
     fair: bool
     limit_key: Callable[..., object] | None
+
+
+class JobOptions(QueueWideOptions, OptionsWithoutSpark, total=False):
+    """The keyword options of `Broker.job`."""
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -422,7 +429,30 @@ class JobDecorator(Protocol):
 
     @overload
     def __call__(
-        self, function: Callable[P, Coroutine[Any, Any, R]], /
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
     ) -> Job[P, Coroutine[Any, Any, R], R]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> Job[P, R, R]: ...
+    def __call__(
+        self, function: Callable[P, R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, R, R]: ...
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, /, *, spark: Callable[[], Any], **options: Unpack[OptionsWithoutSpark]
+    ) -> SparkJobDecorator: ...
+    @overload
+    def __call__(self, /, **options: Unpack[JobOptions]) -> JobDecorator: ...
+
+
+class SparkJobDecorator(Protocol):
+    """Like `JobDecorator`, but the parameters are untyped, because `enqueue` omits `spark`."""
+
+    @overload
+    def __call__(
+        self, function: Callable[..., Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
+    ) -> Job[..., Coroutine[Any, Any, R], R]: ...
+    @overload
+    def __call__(
+        self, function: Callable[..., R], /, **options: Unpack[JobOptions]
+    ) -> Job[..., R, R]: ...
+    @overload
+    def __call__(self, /, **options: Unpack[JobOptions]) -> SparkJobDecorator: ...

@@ -96,9 +96,9 @@ class InlineConsumer(Runner):
         return [] if isinstance(error, Crash) else super().raised(invocation, error)
 
     def handle_next(
-        self, prepare: Callable[[Broker], None], *, crash: bool
+        self, prepare: Callable[[Broker], Steps[bool]], *, crash: bool
     ) -> Steps[list[Attempt]]:
-        """Handle one message or batch, if any is ready. `prepare` runs before the handler."""
+        """Handle one message or batch, if any is ready. `prepare` runs the start hooks."""
         engine = self._engine
         if self._is_fair:  # the idle check scans the backlog, which requests the missing keys
             engine.admin.wait_idle([(self.spec.queue, self.spec.group)], 0, retries=False)
@@ -110,9 +110,10 @@ class InlineConsumer(Runner):
             return []
         invocation = self.new_invocation(leases)
         invocation.deadline, started = None, engine.monotonic()
+        settlements = None
         try:
-            prepare(self.broker)
-            settlements = yield from self._call_handler(invocation)
+            if (yield from prepare(self.broker)):
+                settlements = yield from self._call_handler(invocation)
         except BaseException:
             engine.settle([(lease, RELEASED) for lease in leases])
             raise

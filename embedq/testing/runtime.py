@@ -61,10 +61,13 @@ class SandboxRuntime(Runtime):
         return SandboxHost(self.engines[key])
 
     def consumer_manager(
-        self, node: Node, _consumers: Consumers, loop: asyncio.AbstractEventLoop | None, /
+        self, node: Node, consumers: Consumers, loop: asyncio.AbstractEventLoop | None, /
     ) -> ConsumerManager:
         """Return a manager that starts no threads."""
-        return _IdleManager(node.backend, loop=loop, application=node)
+        manager = _IdleManager(node.backend, loop=loop, application=node)
+        if loop is not None and consumers.hooks.uses_loop:
+            manager.hooks = consumers.hooks  # the sandbox can outlast the application's loop
+        return manager
 
     def prepare_run(self, join: Callable[[], object], /, *, burst: bool) -> bool:
         """Handle all messages now, so that `Broker.run` returns immediately."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Iterable
+import operator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
     AbstractContextManager,
     AsyncExitStack,
@@ -13,6 +14,7 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.workers")
 
 Hook = Callable[[], Any]
+#: Runs a hook of the other kind: `async def` for a function, and `def` for a coroutine.
+HookRunner = Callable[[Hook], object]
 _HookT = TypeVar("_HookT", bound=Hook)
 _APPLICATION: Final = "init_app"
 PROPAGATE: Final = "propagate"
@@ -172,22 +176,65 @@ class Hooks:
         context: Hook = next(iter(self._of_kind(_APPLICATION)), nullcontext)
         return cast("AbstractContextManager[object]", context())
 
-    def run_start(self) -> None:
-        """Call the start hooks in registration order. Exceptions propagate."""
-        called = 0
-        while called < len(hooks := self._of_kind("on_worker_start")):  # a hook may add another
-            with self._application_context():
-                hooks[called]()
-            called += 1
+    @property
+    def uses_loop(self) -> bool:
+        """Whether a start or stop hook is `async def`."""
+        return any(is_async(each.hook) for each in self.registrations)
 
-    def run_stop(self) -> None:
+    def run_start(self, run_async: HookRunner) -> None:
+        """Call the start hooks in registration order. Exceptions propagate."""
+        for hook in self._start_hooks():
+            self._run(hook, run_async)
+
+    async def arun_start(self, run_sync: HookRunner = operator.call) -> None:
+        """Async variant of `run_start`."""
+        for hook in self._start_hooks():
+            await self._arun(hook, run_sync)
+
+    def run_stop(self, run_async: HookRunner) -> None:
         """Call the stop hooks in reverse order, logging their exceptions."""
         for hook in reversed(self._of_kind("on_worker_stop")):
-            try:
-                with self._application_context():
-                    hook()
-            except Exception:  # noqa: BLE001 - shutdown must continue
-                _log.exception("on_worker_stop hook %r failed", hook)
+            with _log_failure(hook):
+                self._run(hook, run_async)
+
+    async def arun_stop(self, run_sync: HookRunner) -> None:
+        """Async variant of `run_stop`."""
+        for hook in reversed(self._of_kind("on_worker_stop")):
+            with _log_failure(hook):
+                await self._arun(hook, run_sync)
+
+    def _start_hooks(self) -> Iterator[Hook]:
+        called = 0
+        while called < len(hooks := self._of_kind("on_worker_start")):  # a hook may add another
+            yield hooks[called]
+            called += 1
+
+    def _run(self, hook: Hook, run_async: HookRunner) -> None:
+        if is_async(hook):
+            run_async(partial(self._await_hook, hook))
+        else:
+            self._call_hook(hook)
+
+    async def _arun(self, hook: Hook, run_sync: HookRunner) -> None:
+        if is_async(hook):
+            await self._await_hook(hook)
+        else:
+            run_sync(partial(self._call_hook, hook))
+
+    def _call_hook(self, hook: Hook) -> None:
+        with self._application_context():
+            hook()
+
+    async def _await_hook(self, hook: Hook) -> None:
+        import asyncio  # noqa: PLC0415 - only async hooks load it
+
+        try:
+            with self._application_context():
+                await hook()
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            raise RuntimeError("the hook awaited a cancelled task or future") from error
 
     def call(self, handler: Callable[..., object], *arguments: object) -> object:
         """Call a `def` handler inside the synchronous `around_handler` hooks."""
@@ -212,6 +259,14 @@ class Hooks:
                     stack.enter_context(manager)
             result = await handler(*arguments)
         return result  # noqa: RET504
+
+
+@contextmanager
+def _log_failure(hook: Hook) -> Iterator[None]:
+    try:
+        yield
+    except Exception:  # noqa: BLE001 - shutdown must continue
+        _log.exception("on_worker_stop hook %r failed", hook)
 
 
 def _as_context_manager(hook: Hook) -> Hook:
@@ -239,12 +294,12 @@ def _check_hook(name: str, hook: Hook, *, may_yield: bool = False) -> None:
     yields = inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook)
     problems = {
         short_repr(hook): not callable(hook),
-        "an async function": is_async(hook),
+        "an async function": is_async(hook) and may_yield,
         "a generator function": yields and not may_yield,
         "a function that requires arguments": not _takes_no_arguments(hook),
     }
     if problem := next((text for text, applies in problems.items() if applies), None):
-        expected = "yields once or returns a context manager" if may_yield else "is a plain def"
+        expected = "yields once or returns a context manager" if may_yield else "does not yield"
         raise InvalidOption(
             f"{name} expects a function that takes no arguments and {expected}, got {problem}",
             hint=f"write `@broker.{name}` above `def hook():`",

@@ -84,10 +84,11 @@ class Interrupts:
         finally:
             self._main_thread_blocked = False
 
-    def call_start_hooks(self, hooks: Callable[[], object]) -> None:
-        """Call `hooks` on this thread, and let a repeated SIGINT interrupt it."""
+    @contextmanager
+    def start_hooks(self) -> Iterator[None]:
+        """Let a repeated SIGINT interrupt the start hooks that run in this block."""
         with self._running("on_worker_start"), self.watch(), self.allow():
-            hooks()
+            yield
 
     @contextmanager
     def _running(self, kind: str) -> Iterator[None]:

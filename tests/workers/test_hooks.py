@@ -128,7 +128,7 @@ async def coroutine_function(): ...
 
 
 @pytest.mark.parametrize("method", ["on_worker_start", "on_worker_stop", "around_handler"])
-@pytest.mark.parametrize("hook", [None, lambda required: None, coroutine_function])
+@pytest.mark.parametrize("hook", [None, lambda required: None])
 def test_invalid_hook_is_refused(method, hook):
     with pytest.raises(InvalidOption, match=method):
         getattr(Hooks(), method)(hook)
@@ -140,4 +140,4 @@ def test_invalid_hook_is_refused(method, hook):
 )
 def test_error_says_what_is_wrong_with_a_hook(hook, problem):
     with pytest.raises(InvalidOption, match=problem):
-        Hooks().on_worker_start(hook)
+        Hooks().around_handler(hook)
