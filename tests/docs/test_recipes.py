@@ -52,6 +52,29 @@ def sandbox():
         yield sandbox
 
 
+@pytest.mark.parametrize("outcome", ["succeeded", "failed", "cancelled"])
+def test_a_dependent_job_continues_only_after_a_success(load, sandbox, outcome):
+    shop = load(source_of("Waiting for an existing job"), upload=Mock())
+
+    @shop.broker.job
+    def report() -> None:
+        if outcome == "failed":
+            raise Reject("no data")
+
+    first = report.using(delay="1m").enqueue()
+    second = shop.publish.enqueue(first.id)
+    sandbox.advance("30s")
+    assert second.status().state == "suspended"
+    if outcome == "cancelled":
+        first.cancel()
+    sandbox.advance("1m")
+    if outcome == "succeeded":
+        shop.upload.assert_called_once_with(first.id)
+    else:
+        assert second.status().state == "failed"
+        shop.upload.assert_not_called()
+
+
 def payments_across_a_deployment(load, new_source):
     """Let order 1 wait under the old code, then finish it and order 2 under the new code."""
     payments = []
