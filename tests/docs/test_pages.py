@@ -28,7 +28,7 @@ RUNNABLE = [
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
 #: As counted by `cat docs/*.md | wc -w`.
-GUIDE_WORD_LIMIT = 36_000
+GUIDE_WORD_LIMIT = 34_000
 SHELL = {"console", "sh", "shell", "bash"}
 
 

@@ -72,11 +72,12 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
         check_demo_report(Path(printed.splitlines()[-1].removeprefix("open ")))
 
 
-def test_readme_example(spark, tmp_path, monkeypatch):
+def test_readme_example(spark, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "app.py"
     path.write_text(readme_example("embedq.spark"), "utf-8")
-    run(path)  # The example asserts its result.
+    run(path)
+    assert capsys.readouterr().out.endswith("500 even numbers\n")
 
 
 def check_demo_report(page: Path) -> None:
