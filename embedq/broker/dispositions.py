@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from embedq.errors import InvalidOption, short_repr
@@ -11,6 +11,8 @@ from embedq.message import ErrorInfo
 
 #: The default `moved_by` value of a message that was rejected by id.
 BY_ID: Final = "settle_by_id"
+#: The start of a dead letter's detail, if the job would otherwise have run again.
+NOT_REPEATED: Final = "not repeated because of at_most_once=True"
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +122,23 @@ def timeout_rejection(error: ErrorInfo, by: str) -> Rejected:
     """Return the disposition of an attempt that has timed out, if its policy does not retry it."""
     detail = "the attempt has timed out, and give_up_on matches TimeoutError"
     return Rejected(Reason.REJECTED, detail, error, by, Outcome.TIMED_OUT)
+
+
+def without_repeat(disposition: Disposition, by: str) -> Disposition:
+    """Replace a retry or a release with a dead letter, for a lease with a start marker."""
+    failed = f"{NOT_REPEATED}; the run failed"
+    match disposition:
+        case Released():
+            error = ErrorInfo("Interrupted", "the worker stopped before the job had finished")
+            return Rejected(Reason.MAX_ATTEMPTS, f"{NOT_REPEATED}; the run was stopped", error, by)
+        case Nack() if disposition.outcome is not Outcome.CRASHED:  # see `CrashTask`
+            return Rejected(
+                Reason.MAX_ATTEMPTS, failed, disposition.error, by, disposition.outcome
+            )
+        case Rejected(Reason.MAX_ATTEMPTS) if not disposition.detail.startswith(NOT_REPEATED):
+            return replace(disposition, detail=failed)
+        case _:
+            return disposition
 
 
 def parse_disposition(how: object, reason: str = "", by: str = BY_ID) -> Disposition:

@@ -31,6 +31,7 @@ from embedq.message import ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.ops import Fail, Op, Release
 from embedq.storage.ops.recovery import MarkUnreported
+from embedq.storage.read.journal import has_start_marker
 from embedq.storage.read.open_deliveries import unreported_attempts
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.writer import Task
@@ -72,6 +73,8 @@ class Interruptions:
     def __init__(self, engine: Core) -> None:
         self._engine = engine
         self._swept = engine.store.epoch == 1
+        #: The number of interrupted attempts that this host has recorded.
+        self.recorded = 0
         self._unreported: dict[GroupState, list[Interruption]] = {}
         #: The attempts whose mark in the store is no longer needed.
         self._reported: deque[MarkUnreported] = deque()
@@ -107,6 +110,7 @@ class Interruptions:
     def _add(self, group: GroupState, found: Interruption) -> None:
         """Queue the events of an attempt that was just committed. Requires the writer lock."""
         seq, attempt = found.row.seq, found.row.attempt
+        self.recorded += 1
         if self._engine.history.record_interrupted(group, seq, attempt):
             self._unreported.setdefault(group, []).append(found)
         else:  # a refill that loaded the open delivery has already reported it
@@ -214,6 +218,8 @@ def _log_retry(engine: Core, group: GroupState, found: Interruption) -> None:
     seq, attempt, crashes = found.row.seq, found.row.attempt, found.row.crashes + 1
     waiting = engine.store.query(lambda db: db.execute(sql.WAITING, (seq,)).fetchone())
     if found.outcome is not Outcome.CRASHED or waiting is None:
+        return
+    if engine.reader.read(has_start_marker, seq):
         return
     limit = own if type(own := waiting[-1]) is int else group.max_attempts_for(seq)
     if not (0 < limit <= attempt or 0 < (group.queue.policy.max_crashes or 0) <= crashes):

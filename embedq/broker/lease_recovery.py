@@ -16,7 +16,7 @@ from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, LivenessCheck
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
-from embedq.storage.read import ranges
+from embedq.storage.read import journal, ranges
 from embedq.storage.read.open_deliveries import open_before, resumable_sessions
 from embedq.storage.read.sessions import awaited_sessions
 from embedq.storage.rows import DeliveryRow, LastDelivery
@@ -98,6 +98,7 @@ def _restore_lease(
     entry.chances = group.chances_left(row.seq, entry, row.attempt - 1) if entry.suspect else 0
     lease = Lease(group, row.seq, row.attempt, counter, deadline, row.session)
     lease.entry = entry
+    lease.has_start_marker = engine.reader.read(journal.has_start_marker, row.seq)
     group.add_lease(lease)
     group.rescan_keys.add(entry.key)  # the previous host may have run a seek
     engine.deadlines.add(deadline, [lease])

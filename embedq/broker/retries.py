@@ -15,6 +15,7 @@ from embedq.broker.acks import SettleTask, reload_key, requeue_at_tail, tail_op
 from embedq.broker.core import Core, emit_message_event
 from embedq.broker.crash_reports import crash_summary
 from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.dispositions import NOT_REPEATED
 from embedq.broker.failure_log import log_crash
 from embedq.broker.leases import leases_by_group
 from embedq.broker.ready import Entry
@@ -70,6 +71,8 @@ class NackTask(SettleTask):
             op: Fail | MoveToDead | ToTail
             if max_attempts and lease.attempt >= max_attempts:
                 detail = f"attempt {lease.attempt} of {max_attempts} failed"
+                if lease.has_start_marker:
+                    detail = f"{NOT_REPEATED}; the run lost its lease"
                 op = MoveToDead(
                     group.id,
                     lease.seq,
@@ -192,6 +195,8 @@ class CrashTask(SettleTask):
             detail = (
                 f"{lease.attempt} attempts started, {crashes} crashes; last crash: {self._cause}"
             )
+            if lease.has_start_marker:
+                detail = f"{NOT_REPEATED}; {detail}"
             return MoveToDead(
                 group.id,
                 lease.seq,

@@ -24,6 +24,7 @@ from embedq.broker.dispositions import (
     Nack,
     Rejected,
     Released,
+    without_repeat,
 )
 from embedq.broker.encoding import truncate_text
 from embedq.broker.lease_recovery import open_delivery_outcome
@@ -74,9 +75,7 @@ class Settlement(CompositeTask):
 
 def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
     """Return the tasks for `pairs`, batching the acks and releases of each group."""
-    dispositions: dict[Lease, Disposition] = {}
-    for lease, disposition in pairs:
-        dispositions.setdefault(lease, disposition)
+    dispositions = _dispositions_by_lease(pairs)
     acked: dict[GroupState, list[Lease]] = {}
     results: dict[GroupState, dict[Lease, AckWithResult]] = {}
     released: dict[tuple[GroupState, type[ReleaseTask]], list[Lease]] = {}
@@ -107,6 +106,16 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
     if any(lease.group.has_successors for lease in dispositions):
         tasks.sort(key=lambda task: task.releases_successors)  # or a successor's ack is stale
     return tasks
+
+
+def _dispositions_by_lease(pairs: SettlePairs) -> dict[Lease, Disposition]:
+    dispositions: dict[Lease, Disposition] = {}
+    for lease, disposition in pairs:
+        if lease.has_start_marker:
+            dispositions.setdefault(lease, without_repeat(disposition, "host"))
+        else:
+            dispositions.setdefault(lease, disposition)
+    return dispositions
 
 
 def _release_type(lease: Lease, disposition: Released) -> type[ReleaseTask]:

@@ -121,7 +121,9 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def _declare(self, task: Any, queue: str) -> AnyJob:  # noqa: ANN401
         options: Any = {key.lower(): value for key, value in self.options.items()}
-        options = {"retry": _DEFAULT_RETRY, **options, "name": task.module_path, "queue": queue}
+        options |= {"name": task.module_path, "queue": queue}
+        if not options.get("at_most_once"):
+            options.setdefault("retry", _DEFAULT_RETRY)
         try:
             job = get_broker().jobs.add(
                 _functions[task.module_path],

@@ -55,6 +55,12 @@ def has_seen_drain(delivery: Delivery[Any]) -> bool:
 
 def check_drain(delivery: Delivery[Any]) -> None:
     """Raise StaleLease if `has_seen_drain` is true. The job is then released."""
+    if delivery.lease.has_start_marker and delivery.cancelled.requested == "drain":
+        # A suspension would let the next run repeat the steps that the shutdown has interrupted.
+        raise StaleLease(
+            f"job {delivery.id} was interrupted by a shutdown, and has at_most_once=True",
+            hint="let the exception end this attempt; the job becomes a dead letter",
+        )
     if has_seen_drain(delivery):
         raise StaleLease(
             f"job {delivery.id} was interrupted by a shutdown, so this attempt cannot continue",

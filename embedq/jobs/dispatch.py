@@ -13,6 +13,7 @@ from embedq.broker.dispositions import AckWithResult
 from embedq.broker.features import Feature
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
+from embedq.jobs.at_most_once import record_start
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.encoding.codec import Call, parse_call
@@ -22,6 +23,7 @@ from embedq.jobs.step_errors.substitutions import RUNS_MAX
 from embedq.jobs.workflows import run_end
 from embedq.storage.read.journal import Cause, StoredJournal
 from embedq.workers.outcomes import PermanentFailure
+from embedq.workers.running_job import RUNNING_JOBS
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.
 UNKNOWN_JOB_DELAY_S: Final = 60.0
@@ -33,7 +35,7 @@ _RESUMED_ARGUMENTS: Final = (
 )
 
 
-def run_job(
+def run_job(  # noqa: C901  # a helper would add a call to every job
     jobs: Mapping[str, AnyJob],
     redactor: Redactor,
     body: bytes,
@@ -51,11 +53,14 @@ def run_job(
         raise
     if job.takes_spark:
         job.bind_spark(spark, args, kwargs)
+    if job.at_most_once and run == 1:  # a further run only restarts a replay
+        record_start(delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None
     token = CURRENT_JOB.set(context)
     try:
+        RUNNING_JOBS.add(context)
         value = function(*args, **kwargs)
         if isinstance(value, CoroutineType):
             import asyncio  # noqa: PLC0415  # lazy import
@@ -71,6 +76,7 @@ def run_job(
                 run_end.fail(waits, error)
             raise
     finally:
+        RUNNING_JOBS.discard(context)
         CURRENT_JOB.reset(token)
     if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
         if waits.substitutions.error is not None and run < RUNS_MAX:
@@ -80,7 +86,7 @@ def run_job(
     return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
 
 
-async def arun_job(
+async def arun_job(  # noqa: C901
     jobs: Mapping[str, AnyJob],
     redactor: Redactor,
     body: bytes,
@@ -99,11 +105,14 @@ async def arun_job(
     except (Exception, SystemExit) as error:
         await asyncio.to_thread(_reject_arguments, delivery, error)
         raise
+    if job.at_most_once and run == 1:
+        await asyncio.to_thread(record_start, delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None
     CURRENT_JOB.set(context)  # the task has its own context
     try:
+        RUNNING_JOBS.add(context)
         if job.strict_replay:  # a slow host must not let the job's timers overtake its steps
             await asyncio.to_thread(lambda: context.waits.journal)
         value = await _as_main_task(context, function(*args, **kwargs))
@@ -116,6 +125,8 @@ async def arun_job(
             if isinstance(error, Exception):
                 await asyncio.to_thread(run_end.fail, waits, error)
             raise
+    finally:
+        RUNNING_JOBS.discard(context)
     if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
         if waits.substitutions.error is not None and run < RUNS_MAX:
             return await arun_job(jobs, redactor, body, delivery, run=run + 1)

@@ -458,6 +458,8 @@ class Jobs:
         """Store the failure handlers before any job runs. Raises UnsupportedOption."""
         if any(map(self._log_level, list(self._jobs.values()))):
             backend.require(Feature.JOB_LOGS)
+        if any(job.at_most_once for job in list(self._jobs.values())):
+            backend.require(Feature.AT_MOST_ONCE)
         if self._jobs:
             self._failure_handlers.synchronize(backend)
             jobs = [job for each in list(self._members.values()) for job in each.values()]

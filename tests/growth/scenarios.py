@@ -95,7 +95,7 @@ def declare(broker):  # noqa: C901
             with suppress(TimeoutError):
                 successor.result(0)
 
-    @job
+    @job(at_most_once=True)
     def workflow(*, is_first: bool = True) -> None:
         embedq.gather("children", [echo.call(1), failing.call()], return_exceptions=True)
         embedq.step("after the failure", str)

@@ -39,7 +39,7 @@ READS = {
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
-    "batch_origin", "job_default_queues", "listener_totals", "put_blockers",
+    "batch_origin", "job_default_queues", "listener_totals", "put_blockers", "rate_delays",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -225,6 +225,7 @@ FENCED = {
     "job_fail_step": lambda r: [*r.running_job(), "step"],
     "job_finish_cleanup": lambda r: r.running_job(),
     "job_open_waits": lambda r: [*r.running_job(), [Opening(GATHER, CHILD)], [], False],
+    "job_record_start": lambda r: [*r.running_job(), 7],
     "job_save_cause": lambda r: [*r.running_job(), Cause(1)],
     "job_save_observations": lambda r: [*r.running_job(), [], {"step": 1}],
     "job_save_progress": lambda r: [*r.running_job(), JobProgress(1)],

@@ -309,3 +309,24 @@ assert len(records) == 1
 @pytest.mark.slow
 def test_sentry_receives_a_failure_only_from_embedq(tmp_path):
     run_project(tmp_path, SENTRY, {})
+
+
+AT_MOST_ONCE = """
+import django
+django.setup()
+from embedq.testing import Sandbox
+from shop.tasks import echo
+
+with Sandbox() as sandbox:
+    crashed, other = echo.enqueue(1), echo.enqueue(2)
+    sandbox.crash()
+    sandbox.run_until_idle()
+    crashed.refresh()
+    other.refresh()
+assert (crashed.status, crashed.attempts, other.return_value) == ("FAILED", 1, 2)
+"""
+
+
+@pytest.mark.slow
+def test_at_most_once_is_an_option_of_the_backend(tmp_path):
+    run_project(tmp_path, AT_MOST_ONCE, {"at_most_once": True})

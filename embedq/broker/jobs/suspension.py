@@ -25,6 +25,7 @@ from embedq.names import check_key
 from embedq.storage.database import Connection
 from embedq.storage.ops import CheckWaits, LinkChildren, Op, OpenWait, SaveSignal, Suspend
 from embedq.storage.ops.journal import Continue
+from embedq.storage.ops.start_markers import DeleteStartMarker
 from embedq.storage.ops.workflows import AbandonWaits
 from embedq.storage.read import journal, repetition, workflows as workflow_queries
 from embedq.storage.read.jobs import JOB_GROUP
@@ -247,6 +248,7 @@ class _EndRunTask(Task):
     """End a job's lease without using an attempt, and leave the job to the workflow tracker."""
 
     exclusive = True  # `prepare` reads the wait from the store
+    _suspends = True
 
     def __init__(self, engine: Core, group: GroupState, seq: int, token: int, size: int) -> None:
         super().__init__(size)
@@ -262,9 +264,12 @@ class _EndRunTask(Task):
         self.lease = lease if lease is not None and lease.counter == self._token else None
         if self.lease is None:
             return ()
-        return self._ops(
+        ops = self._ops(
             Suspend(self._group.id, self._seq, self.lease.attempt, self._engine.now_ms())
         )
+        if self.lease.has_start_marker and self._suspends:
+            return [DeleteStartMarker(self._seq), *ops]
+        return ops
 
     def _ops(self, suspension: Suspend) -> Sequence[Op]:
         raise NotImplementedError

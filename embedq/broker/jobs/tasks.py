@@ -13,6 +13,7 @@ from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
 from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
+from embedq.storage.ops.start_markers import SaveStartMarker
 from embedq.storage.ops.workflows import MarkHandled
 from embedq.storage.read import jobs as job_queries, reopening
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
@@ -84,6 +85,16 @@ def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> boo
     return has_history
 
 
+def record_start(engine: Core, queue: str, seq: int, token: int, run_id: int) -> bool:
+    """Implement `Admin.job_record_start`."""
+    op = SaveStartMarker(seq, run_id)
+    task = _StartMarkerTask(get_group(get_queue(engine, queue), JOB_GROUP), seq, token, [op])
+    engine.writer.run(task)
+    if task.stale:
+        raise stale_attempt(engine, seq)
+    return op.may_start
+
+
 class FencedTask(StoreOnlyTask):
     """Commit operations only if a lease is still current."""
 
@@ -99,6 +110,15 @@ class FencedTask(StoreOnlyTask):
         lease = self._group.leases.get(self._seq)
         self.stale = lease is None or lease.counter != self._token
         return () if self.stale else self._ops
+
+
+class _StartMarkerTask(FencedTask):
+    """Commit a start marker, and record it in the job's lease."""
+
+    def apply(self) -> None:
+        lease = self._group.leases.get(self._seq)
+        if lease is not None and not self.stale:
+            lease.has_start_marker = True
 
 
 class CancelJobTask(PurgeTask):

@@ -179,7 +179,7 @@ class SparkHarness:
             return None
         return ServiceThread("embedq-spark-submit", watch, stop_timeout_s=0)
 
-    def call(self, runner: Runner, run: Invocation, handler: Callable[[], object]) -> Settlements:
+    def call(self, runner: Runner, run: Invocation, handler: Callable[[], object]) -> Settlements:  # noqa: PLR0911
         """Call the handler and return the disposition of each message."""
         # Waiting for a session or a slot does not count toward the handler's timeout.
         timeout, run.deadline = run.route.timeout, None
@@ -202,6 +202,8 @@ class SparkHarness:
                     raise
                 return self._on_unavailable(runner, run, error)
             self._backoff = _BACKOFF_S[0]
+            if run.cancel_reason == "forced":  # while it waited for the session
+                return runner.abandoned(run, "forced")
             if timeout is not None:
                 run.deadline = runner.backend.monotonic() + timeout
             return self._call(runner, run, handler, session)
@@ -214,7 +216,10 @@ class SparkHarness:
 
         def cancel() -> None:
             run.note_interruption()
-            MONITOR.cancel(job, run.cancel_reason or "drain")
+            if run.cancel_reason == "forced":
+                MONITOR.cancel(job, "lease_lost")
+            else:
+                MONITOR.cancel(job, run.cancel_reason or "drain")
 
         run.on_cancel = cancel
         if run.cancel_reason is not None:
@@ -290,7 +295,7 @@ class SparkHarness:
         _emit_spark_lost(runner, error)
         seq = run.leases[0].seq
         deaths = self._deaths.pop(seq, 0) + 1
-        if deaths >= _MAX_JVM_DEATHS:
+        if deaths >= _MAX_JVM_DEATHS or run.leases[0].has_start_marker:
             return runner.raised(run, error)
         self._deaths[seq] = deaths
         while len(self._deaths) > _MAX_TRACKED_MESSAGES:

@@ -28,6 +28,9 @@ Turn = tuple[int, str, int]
 #: expired timers. No name can contain them.
 WARNING: Final = "\x1d"
 TIMERS: Final = "\x1c"
+#: The key that holds the id of the run that has started a job with `at_most_once`. A run preserves
+#: the keys with this prefix. A redrive changes the seq, which invalidates the marker.
+START_MARKER: Final = TIMERS + "started {seq}"
 
 #: A journal includes small values, up to a total for steps and for waits. Others are read singly.
 _VALUE_BYTES: Final = 16 << 10
@@ -146,6 +149,11 @@ def get_state(db: Connection, seq: int) -> WorkflowState:
     with suppress(ValueError):
         attempts = msgspec.json.decode(read, type=dict[str, int]) if read else {}
     return WorkflowState(origin, continuations, cleanup, cause, attempts)
+
+
+def has_start_marker(db: Connection, seq: int) -> bool:
+    """Return whether a job with `at_most_once` has started since its last suspension."""
+    return START_MARKER.format(seq=seq) in get_state(db, seq).attempts
 
 
 def has_entries(db: Connection, seq: int) -> bool:

@@ -1,0 +1,37 @@
+"""Operations on the start marker of a job with `at_most_once`. See `journal.START_MARKER`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read import journal
+from embedq.storage.workflow_tracker import set_state
+
+
+class SaveStartMarker(Op, msgspec.Struct):
+    """Store the start marker of a run, unless the job has one.
+
+    Result: `may_start`, which is False if the marker belongs to another run.
+    """
+
+    seq: int
+    run_id: int
+    may_start: bool = False
+
+    def execute(self, tx: Transaction) -> None:
+        notes = journal.get_state(tx.connection, self.seq).attempts
+        owner = notes.setdefault(journal.START_MARKER.format(seq=self.seq), self.run_id)
+        self.may_start = owner == self.run_id
+        set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(notes))
+
+
+class DeleteStartMarker(Op, msgspec.Struct):
+    """Allow the next run of a job that the same commit suspends or continues."""
+
+    seq: int
+
+    def execute(self, tx: Transaction) -> None:
+        notes = journal.get_state(tx.connection, self.seq).attempts
+        notes.pop(journal.START_MARKER.format(seq=self.seq), None)
+        set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(notes))

@@ -1,0 +1,353 @@
+"""A call of a job with `at_most_once` never starts again by itself."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+
+import embedq
+from embedq import Broker, InvalidOption, Retry, RetryPolicy, StaleLease, UnsupportedOption
+from embedq.broker.acks import ReleaseTask
+from embedq.broker.dispositions import NOT_REPEATED
+from embedq.lifecycle import Outcome
+from embedq.storage.read import journal
+from embedq.testing import Crash, Sandbox
+from tests import processes
+from tests.jobs import deploy
+from tests.polling import wait_until
+
+ENDLESS = RetryPolicy(max_attempts=None, base="1h", jitter="none")
+
+
+@pytest.fixture
+def app(path):
+    return Broker(path)
+
+
+@pytest.fixture
+def box(app, sandbox_storage):
+    with Sandbox() as sandbox:
+        yield sandbox
+
+
+def dead_letter(broker):
+    (letter,) = wait_until(broker.queue("once").dead.list)
+    assert letter.detail.startswith(NOT_REPEATED)
+    return letter
+
+
+def once(broker, **options):
+    return broker.job(name="once", at_most_once=True, **options)
+
+
+def record_start(delivery, run_id=1):
+    admin, lease = delivery.backend.admin, delivery.lease
+    return admin.job_record_start("once", lease.seq, lease.counter, run_id)
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [(ValueError, "max_attempts"), (Retry, "max_attempts"), (Crash, "crashed")],
+)
+def test_failed_call_starts_again_only_after_a_redrive(app, box, error, reason):
+    starts, failures = [], []
+    app.queue("once", retry=ENDLESS)
+
+    @once(app)
+    def job():
+        starts.append(1)
+        raise error
+
+    @job.on_failure
+    def report(status):
+        failures.append(status)
+
+    handle = job.using(max_attempts=9).enqueue()
+    for count in (1, 2):
+        assert "retry" not in [attempt.outcome for attempt in box.run_until_idle()]
+        assert dead_letter(app).reason == reason
+        assert (len(starts), len(failures)) == (count, count)
+        assert handle.status().attempts == 1
+        assert not handle.status().steps
+        assert app.jobs.redrive([handle.id]) == [handle.id]
+
+
+def test_waits_step_retries_and_continuations_are_not_repeats(app, box):
+    values = iter(["invalid", "1", "2"])
+
+    @once(app)
+    def job(total: int):
+        retried = embedq.step.using(retry=RetryPolicy(2, base="1m"))
+        total += retried("parse", lambda: int(next(values)))
+        embedq.sleep("pause", "1m")
+        if total == 1:
+            embedq.continue_as(job.call(total))
+        return total
+
+    handle = job.enqueue(0)
+    box.advance("1h")
+    assert handle.result(0) == 3
+
+
+def test_resumed_run_keeps_its_marker_when_it_updates_the_journal(app, box):
+    has_started = []
+
+    @once(app)
+    async def job():
+        await asyncio.gather(embedq.asleep("short", "1s"), embedq.asleep("long", "2s"))
+        with suppress(ValueError):
+            await embedq.astep("caught", int, "invalid")
+        await embedq.astep("next", str, embedq.current_job().attempt)
+        has_started.append(app.backend.reader.read(journal.has_start_marker, seq))
+        raise Crash
+
+    seq = app.backend.ids.decode(job.enqueue().id)
+    box.advance("1h")
+    assert has_started == [True]
+    assert dead_letter(app).reason == "crashed"
+
+
+def test_only_a_redrive_of_the_parent_repeats_a_child(app, box):
+    starts = []
+
+    @once(app)
+    def child():
+        starts.append(1)
+        raise ValueError
+
+    @app.job
+    def parent():
+        try:
+            embedq.gather("children", [child.call()])
+        except embedq.EmbedqError as error:
+            raise Retry from error
+
+    handle = parent.enqueue()
+    box.advance("1h")
+    assert len(starts) == 1
+    app.jobs.redrive([handle.id])
+    box.advance("1h")
+    assert len(starts) == 2
+
+
+def test_suspended_call_runs_its_cleanup(app, box):
+    undone = []
+
+    @once(app)
+    def job():
+        try:
+            embedq.wait_for("approval")
+        except embedq.JobCancelled:
+            embedq.step("undo", undone.append, 1)
+            raise
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    handle.cancel(cleanup=True)
+    box.run_until_idle()
+    assert (handle.status().state, undone) == ("cancelled", [1])
+
+
+def test_crash_before_the_start_keeps_the_call_under_any_attempt_limit(app, box):
+    single = RetryPolicy(max_attempts=1)
+    app.queue("once", retry=single)
+    crashes = [Crash()]
+
+    @app.around_handler
+    def crash_once():
+        if crashes:
+            raise crashes.pop()
+        yield
+
+    handle = once(app, retry=single)(lambda: 7).using(max_attempts=1).enqueue()
+    assert [attempt.outcome for attempt in box.run_until_idle()] == ["crashed", "acked"]
+    assert handle.result(0) == 7
+
+
+@pytest.mark.parametrize("retry", [RetryPolicy(), RetryPolicy(2), ENDLESS])
+def test_conflicting_retry_policy_is_refused(app, retry):
+    retried = app.job(lambda: None, name="retried", retry=retry)
+    for function, options in [(retried.function, {"retry": retry}), (retried, {})]:
+        with pytest.raises(InvalidOption) as raised:
+            once(app, **options)(function)
+        assert raised.value.details["argument"] == "retry"
+    assert once(app, retry=None)(retried).at_most_once
+
+
+def test_marker_is_idempotent_and_fenced(idle):
+    once(idle)(lambda: None).enqueue()
+    released = idle.queue("once").get(0)
+    released.release()
+    with pytest.raises(StaleLease):
+        record_start(released, 3)
+    delivery = idle.queue("once").get(0)
+    assert [record_start(delivery, run_id) for run_id in (1, 1, 2)] == [True, True, False]
+
+
+def test_expired_lease_becomes_a_dead_letter(idle, clock):
+    once(idle)(lambda: None).enqueue()
+    record_start(idle.queue("once").get(0))
+    clock.advance(3600)
+    assert len(dead_letter(idle).attempts) == 1
+
+
+def test_marker_prevents_a_start_if_the_host_has_released_the_call(app, box):
+    starts = []
+    once(app)(lambda: starts.append(1)).enqueue()
+    delivery = app.queue("once").get(0)
+    record_start(delivery)
+    app.backend.writer.run(ReleaseTask(app.backend, delivery.lease.group, [delivery.lease]))
+    box.run_until_idle()
+    assert (dead_letter(app).reason, starts) == ("rejected", [])
+
+
+# Real pools and processes
+
+
+def log_start():
+    with (deploy.folder() / "starts").open("a") as file:
+        print(os.getpid(), file=file)
+
+
+def started_pids():
+    with suppress(FileNotFoundError):
+        return [int(pid) for pid in (deploy.folder() / "starts").read_text().split()]
+    return []
+
+
+def run_until_cancelled():
+    log_start()
+    wait_until(lambda: embedq.current_job().cancelled)
+
+
+async def arun_until_cancelled():
+    log_start()
+    await asyncio.Event().wait()
+
+
+def declare(broker, pool, timeout=None):
+    broker.queue("once", retry=ENDLESS)
+    if pool == "async":
+        return once(broker, timeout=timeout)(arun_until_cancelled)
+    return once(broker, timeout=timeout, pool=pool)(run_until_cancelled)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["process", "thread", "async"])
+def test_end_of_grace_fails_only_the_running_call(job_folder, pool):
+    broker, job = deploy.deploy(declare, pool, grace=0.05)
+    ids = [job.enqueue().id for _ in range(2)]
+    with broker:
+        wait_until(started_pids)
+    with Broker(job_folder / "q.db") as observer:
+        assert [observer.jobs.status(id_).state for id_ in ids] == ["failed", "queued"]
+        dead_letter(observer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["process", "thread", "async"])
+def test_timeout_fails_the_call(job_folder, pool):
+    broker, job = deploy.deploy(declare, pool, 0.2)
+    with broker:
+        job.enqueue()
+        (attempt,) = dead_letter(broker).attempts
+    assert attempt.outcome is Outcome.TIMED_OUT
+
+
+@pytest.mark.slow
+def test_interrupted_step_is_not_resumed_after_a_later_wait(job_folder):
+    broker = Broker(job_folder / "q.db", grace=0.05)
+
+    @once(broker)
+    async def job():
+        with suppress(asyncio.CancelledError):
+            await embedq.astep("import", arun_until_cancelled)
+        await embedq.asleep("pause", "1h")
+
+    with broker:
+        handle = job.enqueue()
+        wait_until(started_pids)
+    with Broker(job_folder / "q.db") as observer:
+        assert observer.jobs.status(handle.id).state == "failed"
+
+
+@pytest.mark.slow
+def test_killed_worker_process_fails_the_call(job_folder):
+    broker, job = deploy.deploy(declare, "process")
+    with broker:
+        job.enqueue()
+        (pid,) = wait_until(started_pids)
+        os.kill(pid, getattr(signal, "SIGKILL", signal.SIGTERM))
+        assert dead_letter(broker).reason == "crashed"
+    assert started_pids() == [pid]
+
+
+@contextmanager
+def running(code, env):
+    """Run `code` in another process, and kill it at the end of the block."""
+    command = [sys.executable, "-c", f"{code}\nprint('ready', flush=True)\ninput()"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=deploy.folder(), env=env, **pipes) as process:
+        try:
+            processes.lines_until(process, "ready")
+            yield
+        finally:
+            processes.kill(process)
+
+
+HOST = "import embedq; broker = embedq.Broker('q.db'); broker.start()"
+
+
+@pytest.mark.slow
+def test_killed_host_fails_its_call_without_another_delivery(job_location):
+    broker, _ = deploy.deploy(declare, "thread")
+    code = "from tests.jobs import deploy; app, job = deploy.load(); job.enqueue(); app.start()"
+    with running(code, os.environ | {"PYTHONPATH": processes.PYTHONPATH}):
+        wait_until(started_pids)
+    with broker:
+        letter = dead_letter(broker)
+    assert (letter.reason, len(letter.attempts), len(started_pids())) == ("crashed", 1, 1)
+
+
+@pytest.mark.slow
+def test_call_continues_and_suspends_after_a_failover(job_folder):
+    broker, has_failed_over = Broker(job_folder / "q.db"), threading.Event()
+
+    @once(broker)
+    def job():
+        embedq.step("log", log_start)
+        assert has_failed_over.wait(processes.TIMEOUT_S)
+        embedq.sleep("pause", 0.01)
+        return 7
+
+    with ExitStack() as stack:
+        with running(HOST, os.environ):
+            stack.enter_context(broker)
+            handle = job.enqueue()
+            wait_until(started_pids)
+        has_failed_over.set()
+        assert handle.result(processes.TIMEOUT_S) == 7
+
+
+@pytest.mark.slow
+def test_worker_refuses_the_job_with_an_older_host(job_folder, release_envs):
+    broker, job = deploy.deploy(declare, "thread", role="client")
+    with ExitStack() as stack:
+        with running(HOST, os.environ):
+            stack.enter_context(broker)
+        with running(HOST, release_envs["0.7.0"]), stack:
+            handle = job.enqueue()
+            error = wait_until(lambda: handle.status().error)
+            assert error.type.endswith("UnsupportedOption")
+            assert not handle.status().finished
+            with pytest.raises(UnsupportedOption):
+                deploy.load()[0].start()
+    assert started_pids() == []
+
+
+WORKER = deploy.declare_in_worker()
