@@ -68,7 +68,7 @@ def differences(
     """
     if _is_equal(sent, received):
         return
-    annotation = _single_type(annotation)
+    annotation = single_type(annotation)
     if annotation is not Any:
         sent = _convert(sent, received, annotation)
     elif not exact:
@@ -96,8 +96,8 @@ def _structure_differences(
     if before is not None and after is not None and is_same_kind:
         for step, value in before.items():
             if step in after:
-                child_type = _child_type(received, annotation, step)
-                errors = differences(value, after[step], child_type, exact=exact)
+                item_type = child_type(received, annotation, step)
+                errors = differences(value, after[step], item_type, exact=exact)
                 if _is_excluded(sent, step) and next(errors, None):
                     reason = "the excluded field would arrive with its default"
                     errors = iter([ExcludedFieldError("", reason)])
@@ -139,7 +139,7 @@ def _convert(sent: Any, received: Any, annotation: object) -> object:  # noqa: A
                 return received
         elif isinstance(sent, dict) and cls is dict:
             key_type = next(iter(typing.get_args(annotation)), Any)
-            if _single_type(key_type) is not Any and _key_texts(sent) == _key_texts(received):
+            if single_type(key_type) is not Any and _key_texts(sent) == _key_texts(received):
                 return dict(zip(received, sent.values(), strict=True))
         elif _is_same_scalar(sent, received):
             return received
@@ -165,14 +165,14 @@ def _is_record(obj: object) -> bool:
     return not isinstance(obj, dict | list | tuple) and children(obj) is not None
 
 
-def _single_type(annotation: object) -> object:
+def single_type(annotation: object) -> object:
     """Return the one type other than None that `annotation` allows, or Any."""
     members = [each for each in union_members(annotation) if each is not types.NoneType]
     member = strip_metadata(members[0]) if len(members) == 1 else Any
     return Any if member is object or isinstance(member, typing.TypeVar) else member
 
 
-def _child_type(parent: object, annotation: object, step: str) -> object:
+def child_type(parent: object, annotation: object, step: str) -> object:
     """Return the annotation of the field or item of `parent` at `step`, or Any."""
     if step.startswith("."):
         cls: Any = type(parent)

@@ -16,6 +16,7 @@ import msgspec
 from embedq.errors import InvalidPayload, invalid_value
 from embedq.jobs.encoding import marked_json
 from embedq.jobs.encoding.annotations import resolve
+from embedq.jobs.encoding.untyped import normalize
 from embedq.payload import JSON, decode, encode, unsupported_type
 from embedq.support.imports import imported_module
 from embedq.support.pydantic_dump import without_marks
@@ -71,6 +72,16 @@ class ValueCodec:
         except InvalidPayload as error:
             text = f"cannot encode {what}: {_reason(error)}"
             raise InvalidPayload(text, hint=self._hint(error, value)) from None
+
+    def normalize(self, value: object) -> object:
+        """Convert the untyped tuples and the lazy strings in an argument, if `encode` fails."""
+        with suppress(InvalidPayload):
+            self.encode(value, "an argument")
+            return value
+        try:
+            return normalize(value, self._annotation)
+        except (RecursionError, ValueError):  # `encode` reports an invalid value
+            return value
 
     def _hint(self, error: InvalidPayload, value: object, /) -> str:
         if isinstance(error.__cause__, MaskedSecretError):
@@ -225,6 +236,12 @@ class DeferredCodec(ValueCodec):
     @cached_property
     def _resolved(self) -> ValueCodec:
         return self._make_codec()
+
+    def normalize(self, value: object) -> object:
+        """See `ValueCodec.normalize`."""
+        if _is_json(value):
+            return value
+        return self._resolved.normalize(value)
 
     def encode_argument(self, value: object, what: str) -> tuple[bytes, bool]:
         """Return `value` as JSON, and whether it must be decoded by the annotation."""

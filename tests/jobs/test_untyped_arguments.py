@@ -1,0 +1,141 @@
+"""Tuples and Django's lazy strings in the arguments of a job."""
+
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import date
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+import pydantic
+import pytest
+from django.utils.functional import lazy, lazystr
+
+from embedq import Broker, InvalidPayload, gather
+from embedq.jobs.encoding.codec import CallCodec, parse_call
+from embedq.testing import Sandbox
+from tests.processes import TIMEOUT_S
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping  # noqa: F401
+
+
+class Pair(NamedTuple):
+    left: Any
+    right: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    size: tuple[int, int]
+    extra: Any
+
+
+class Struct(msgspec.Struct, frozen=True):
+    size: tuple[int, int]
+    extra: Any
+
+
+class Model(pydantic.BaseModel):
+    size: tuple[int, int]
+    extra: Any
+
+
+def received(annotation, value):
+    def function(first, second, rows): ...
+
+    function.__annotations__ = {"first": annotation, "second": annotation}
+    codec = CallCodec("job", function, None)
+    args, kwargs = codec.decode(parse_call(codec.encode([value], {"second": value, "rows": ()})))
+    assert kwargs == {"second": args[0], "rows": []}
+    return args[0]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Any, {"files": [("a", (1, None, lazystr("b")))]}, {"files": [["a", [1, None, "b"]]]}),
+        (Any, {lazystr("key"): ()}, {"key": []}),
+        (str, lazystr("text"), "text"),
+        (dict | None, {"a": (1,)}, {"a": [1]}),
+        (dict[int, Any], {1: (2,)}, {1: [2]}),
+        ("Mapping[int, Any]", {1: (2,)}, {1: [2]}),
+        (list[tuple], [(1, (2,))], [(1, [2])]),
+        (tuple[set[int], Any], ({1}, (2,)), ({1}, [2])),
+        (Pair, Pair(1, (2,)), Pair(1, [2])),
+        (tuple[Pair, Any], ((1, 2), ()), (Pair(1, 2), [])),
+        (list[tuple[int, int]] | str, [(1, 2)], [(1, 2)]),
+        *[
+            (cls, cls(size=(1, 2), extra=(lazystr("a"),)), cls(size=(1, 2), extra=["a"]))
+            for cls in (Record, Struct, Model)
+        ],
+    ],
+)
+def test_only_untyped_parts_are_converted(annotation, value, expected):
+    original = repr(value)
+    assert repr(received(annotation, value)) == repr(expected)
+    assert repr(value) == original
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Any, ({1},)),
+        (Any, (date(2030, 1, 1),)),
+        (Any, (object(),)),
+        (Any, (float("nan"),)),
+        (Any, Pair(1, (2,))),
+        (Any, Record((1, 2), ())),
+        (Any, {(1, 2): 3}),
+        (Any, lazy(lambda: 1, int)()),
+        (int, lazystr("1")),
+        (tuple[int, int], {"a": ()}),
+    ],
+)
+def test_other_changes_are_refused(annotation, value):
+    with pytest.raises(InvalidPayload):
+        received(annotation, value)
+
+
+def test_value_that_contains_itself_is_refused():
+    value = []
+    value.append((value,))
+    with pytest.raises(InvalidPayload):
+        received(Any, value)
+
+
+def test_rows_are_accepted_unless_they_have_field_names():
+    with closing(sqlite3.connect(":memory:")) as database:
+        assert received(Any, database.execute("SELECT 1, 'a'").fetchall()) == [[1, "a"]]
+        database.row_factory = sqlite3.Row
+        with pytest.raises(InvalidPayload):
+            received(Any, database.execute("SELECT 1, 'a'").fetchall())
+
+
+@pytest.mark.parametrize("value", [(1, 2), lazystr("a")])
+def test_strict_queue_refuses_them(idle, value):
+    with pytest.raises(InvalidPayload):
+        idle.queue("strict", Record, strict=True).put(Record((1, 2), value))
+
+
+def test_gather_and_schedule_convert_them(path):
+    broker, calls = Broker(path), []
+    child = broker.job(lambda value: calls.append(repr(value)), name="child")
+    parent = broker.job(lambda: gather("all", [child.call((lazystr("a"),))]), name="parent")
+    broker.schedule(every="1h", args=[(lazystr("b"),)])(child)
+    with Sandbox() as box:
+        parent.enqueue().result()
+        box.advance("1h")
+        box.run_until_idle()
+    assert calls == ["['a']", "['b']"]
+
+
+def test_outbox_converts_them(path, tmp_path):
+    broker = Broker(path, durability="normal")
+    broker.outbox(lambda: sqlite3.connect(tmp_path / "shop.db")).create_table()
+    job = broker.job(lambda value: f"got {value!r}", name="job")
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database, database:
+        database.execute("BEGIN")
+        handle = job.using(transaction=database).enqueue((lazystr("a"),))
+    with broker:
+        assert handle.result(TIMEOUT_S) == "got ['a']"
