@@ -75,8 +75,8 @@ def _time_out(*_: object) -> None:
     raise ImportTimeout(f"the import did not end within {IMPORT_TIMEOUT_S:g} seconds")
 
 
-def _load(origin: Origin, hooks: Hooks, *, may_block: bool) -> str:
-    """Load an origin, and return the reason to report if its hooks are still missing."""
+def try_load(origin: Origin, hooks: Hooks, *, may_block: bool) -> BaseException | None:
+    """Load an origin. If that fails, remove its hooks and return the error."""
     before = hooks.registrations
     try:
         with alarm(IMPORT_TIMEOUT_S, _time_out) if may_block else nullcontext():
@@ -85,6 +85,13 @@ def _load(origin: Origin, hooks: Hooks, *, may_block: bool) -> str:
         # The hooks of a module that was partly executed may refer to undefined names.
         added = (each for each in hooks.registrations if each not in before)
         hooks.set_registrations([*before, *(h for h in added if h.reference.origin != origin)])
+        return error
+    return None
+
+
+def _load(origin: Origin, hooks: Hooks, *, may_block: bool) -> str:
+    """Load an origin, and return the reason to report if its hooks are still missing."""
+    if (error := try_load(origin, hooks, may_block=may_block)) is not None:
         if isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED:
             return (
                 f"{origin} registers it but also uses the broker, for example to put or enqueue, "
