@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from threading import get_ident
+from itertools import count
+from threading import current_thread, get_ident, main_thread
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from embedq.broker.delivery import CancelToken, Delivery
@@ -43,6 +45,8 @@ Redactor = Callable[[bytes], Callable[[str], str]]
 _LEASE_CHECK_S: Final = 0.1
 #: A job may read the status of another before and after its work without waiting for that job.
 _POLLS_OF_A_WAIT: Final = 3
+#: Counts the steps that other threads run without a job's context. `next` is atomic.
+_unstored_steps = count()
 
 
 class _LeaseCancelToken(CancelToken):
@@ -329,8 +333,23 @@ def _check_function(name: str, function: object) -> None:
         )
 
 
+def _warn_in_plain_thread(name: str) -> None:
+    """Warn once about a step in a thread that a running job may have started."""
+    if current_thread() is main_thread() or ENCLOSING_JOB.get() is not None:
+        return
+    if running_job.RUNNING_JOBS and next(_unstored_steps) == 0:
+        logging.getLogger("embedq.jobs").warning(
+            "step %r is not stored, because thread %r is not running a job. If a job has started "
+            "this thread, each retry or resumption repeats the step; call embedq.current_job() "
+            "in the job, and pass its step method to the thread",
+            name,
+            current_thread().name,
+        )
+
+
 @contextmanager
 def _outside_a_job(context: JobContext, name: str) -> Iterator[None]:
+    _warn_in_plain_thread(name)
     used = context._used  # noqa: SLF001
     reserve_name(used, name)
     try:

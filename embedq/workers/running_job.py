@@ -24,6 +24,8 @@ class RunningJob(Protocol):
 CURRENT_JOB: Final[ContextVar[Any]] = ContextVar("embedq_job", default=None)
 #: The `JobContext` for the other code of an attempt: its hooks, and its steps in other threads.
 ENCLOSING_JOB: Final[ContextVar[Any]] = ContextVar("embedq_enclosing_job", default=None)
+#: The `JobContext` of each job function that runs in this process.
+RUNNING_JOBS: Final[set[object]] = set()
 
 
 def job_of_logger(name: str) -> RunningJob | None:
