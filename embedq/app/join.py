@@ -12,7 +12,7 @@ from typing import Final
 
 from embedq.app.backend import BackendHolder
 from embedq.broker.backend import Backend
-from embedq.broker.idle import Target
+from embedq.broker.idle import IdleState, Target
 from embedq.broker.join import ajoin, join
 from embedq.clock import SystemClock
 from embedq.errors import UsageError
@@ -57,24 +57,24 @@ class Join:
             time.sleep(_POLL_S)
         timeout = self._remaining(timeout)
         if (outboxes := self._holder.outboxes) is None:
-            self._wait_for_queues(backend, timeout)
+            _warn_of_step_retries(self._wait_for_queues(backend, timeout))
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
             check.begin()
-            self._wait_for_queues(backend, check.remaining)
+            state = self._wait_for_queues(backend, check.remaining)
             pending = outboxes.call(outboxes.pending_queues, check.deadline)
             if (pause := check.end(pending or set())) is None:
+                _warn_of_step_retries(state)
                 return
             time.sleep(pause)
 
-    def _wait_for_queues(self, backend: Backend, timeout: float | None) -> None:
+    def _wait_for_queues(self, backend: Backend, timeout: float | None) -> IdleState:
         while timeout is None:
             with suppress(TimeoutError):
-                join(backend, self._targets, WARN_AFTER_S)
-                return
+                return join(backend, self._targets, WARN_AFTER_S)
             self._check_consumers(backend)
-        join(backend, self._targets, timeout)
+        return join(backend, self._targets, timeout)
 
     async def await_idle(self, timeout: float | None) -> None:
         """Async version of `wait`."""
@@ -90,26 +90,26 @@ class Join:
             await asyncio.sleep(_POLL_S)
         timeout = self._remaining(timeout)
         if (outboxes := self._holder.outboxes) is None:
-            await self._await_queues(backend, timeout)
+            _warn_of_step_retries(await self._await_queues(backend, timeout))
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
             await asyncio.to_thread(check.begin)
-            await self._await_queues(backend, check.remaining)
+            state = await self._await_queues(backend, check.remaining)
             pending = await outboxes.acall(outboxes.pending_queues, check.deadline)
             if (pause := await asyncio.to_thread(check.end, pending or set())) is None:
+                _warn_of_step_retries(state)
                 return
             await asyncio.sleep(pause)
 
-    async def _await_queues(self, backend: Backend, timeout: float | None) -> None:
+    async def _await_queues(self, backend: Backend, timeout: float | None) -> IdleState:
         import asyncio  # noqa: PLC0415
 
         while timeout is None:
             with suppress(TimeoutError):
-                await ajoin(backend, self._targets, WARN_AFTER_S)
-                return
+                return await ajoin(backend, self._targets, WARN_AFTER_S)
             await asyncio.to_thread(self._check_consumers, backend)
-        await ajoin(backend, self._targets, timeout)
+        return await ajoin(backend, self._targets, timeout)
 
     def _check_consumers(self, backend: Backend) -> None:
         """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
@@ -200,6 +200,15 @@ class Join:
                     name,
                     backend.path,
                 )
+
+
+def _warn_of_step_retries(state: IdleState) -> None:
+    if state.step_retries:
+        _log.warning(
+            "work is left: join() and a burst do not wait for the retry of a step (unfinished "
+            "jobs: %d); run a worker to finish these jobs, or wait with handle.result()",
+            state.step_retries,
+        )
 
 
 class _OutboxCheck:

@@ -38,11 +38,13 @@ class IdleState(msgspec.Struct, frozen=True):
         busy: A group that still has work, or None if all are idle.
         next_due_ms: If all are idle, the earliest time at which a message may become deliverable.
         waiting_runs: If all are idle, the seq and the busy task of each job in a long wait.
+        step_retries: If all are idle, the number of jobs that are suspended in a step's backoff.
     """
 
     busy: Backlog | None = None
     next_due_ms: int | None = None
     waiting_runs: dict[int, str] = {}
+    step_retries: int = 0
 
 
 class _Undecided(NamedTuple):
@@ -158,7 +160,15 @@ class IdleWait:
             return [(group, source) for group, source in undecided if source is not None]
         groups = [group for _, group in self._resolve() if group is not None]
         tasks = {k.seq: v.task for g in groups for k, v in g.waiting_runs.items() if k.is_held}
-        return IdleState(None, min(due_times, default=None), tasks)
+        return IdleState(None, min(due_times, default=None), tasks, self._step_retries(groups))
+
+    def _step_retries(self, groups: list[GroupState]) -> int:
+        if not self._retries:
+            return 0
+        ids = [group.id for group in groups if group.count_suspended()]
+        if not ids:
+            return 0
+        return self._engine.store.query(lambda db: workflows.count_in_backoff(db, ids))
 
     def _watch(self, queue: QueueState, backlog: Backlog) -> IdleState:
         self._watched = queue

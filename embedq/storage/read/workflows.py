@@ -33,6 +33,8 @@ _PAGE_CHILDREN: Final = 20_000
 _PAGE_BYTES: Final = 4 << 20
 #: The signals of one `JobRecord`.
 _LISTED_SIGNALS: Final = 20
+#: Limits the work of `count_in_backoff`, because any number of jobs can sleep.
+_EXAMINED_DEADLINES: Final = 10_000
 _JOIN_WAIT: Final = lookup("job_wait w", "w.id=c.wait")
 _CHILD_RANGE: Final = (
     "FROM (SELECT * FROM job_child WHERE wait=? AND position>=? ORDER BY position LIMIT ?) c"
@@ -322,6 +324,17 @@ def first_suspended(db: Connection, group: int) -> int | None:
     query = f"SELECT min(seq) FROM delivery {indexed_by('delivery_due')} WHERE grp=? AND due=?"
     seq: int | None = db.execute(query, (group, SUSPENDED)).fetchone()[0]
     return seq
+
+
+def count_in_backoff(db: Connection, groups: list[int]) -> int:
+    """Count the groups' jobs that are suspended for a step's retry, among the next deadlines."""
+    query = (
+        "SELECT count(DISTINCT w.seq) FROM (SELECT seq,kind,abandoned FROM job_wait "
+        "WHERE state='open' AND deadline IS NOT NULL ORDER BY deadline LIMIT ?) w "
+        f"{lookup('delivery d', 'd.seq=w.seq')} "
+        f"WHERE w.kind='backoff' AND w.abandoned=0 AND +d.due=? AND {among('+d.grp')}"
+    )
+    return int(db.execute(query, (_EXAMINED_DEADLINES, SUSPENDED, str(groups))).fetchone()[0])
 
 
 def count_suspended(db: Connection, group: int) -> int:
