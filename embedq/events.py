@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import ClassVar, Final, NamedTuple
 
-from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_template
+from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_level, log_template
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.names import check_queue_name
@@ -201,7 +201,7 @@ class Events:
 
     def _log_event(self, notice: Notice) -> None:
         try:
-            level = logging.INFO if notice.fields.get("planned") else CATALOGUE[notice.name].level
+            level = log_level(notice.name, notice.fields)
             if not _log.isEnabledFor(level):
                 return
             repeats = notice.name in _PART_OF_ATTEMPT

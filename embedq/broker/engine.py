@@ -659,7 +659,10 @@ class Engine:
         # `store.clean` is also false after a host that closed normally before it could recount.
         if epoch - 1 in self.store.deaths:
             cause = host_crash_summary(self, epoch - 1)
-            events.emit("unclean_start", path=self.path, epoch=epoch, cause=cause)
+            interrupted = self.maintenance.interruptions.recorded
+            events.emit(
+                "unclean_start", path=self.path, epoch=epoch, cause=cause, interrupted=interrupted
+            )
 
     def interrupted(self) -> None:
         """Reload in-memory state from the store. Called by the writer after an interruption."""
