@@ -39,7 +39,7 @@ from embedq.platform.files import (
 from embedq.platform.locks import lock_descriptor
 from embedq.platform.permissions import restore_owner_access
 from embedq.platform.retry import remove_file, replace_file
-from embedq.storage.connection import translate_error
+from embedq.storage.connection import translate_error, unwrapped
 from embedq.storage.disk.files import (
     IN_USE_HINT,
     PRIVATE_MODE,
@@ -215,7 +215,7 @@ def _copy(step: _StepCallback, part: Path, pages: int) -> None:
         step.acquire()
         try:
             step.require_no_transaction()
-            step.connection.backup(copy, pages=pages, progress=step, sleep=_RETRY_S)
+            step.connection.backup(unwrapped(copy), pages=pages, progress=step, sleep=_RETRY_S)
         finally:
             step.lock.release()
             unguarded_holders.discard(step.thread_id)

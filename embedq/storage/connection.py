@@ -175,6 +175,11 @@ def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection
     return connection
 
 
+def unwrapped(connection: sqlite3.Connection) -> sqlite3.Connection:
+    """Return the connection behind a tracer's proxy, which `backup` rejects as its target."""
+    return connection.cursor().connection
+
+
 def translate_file_error(error: Exception, path: str) -> EmbedqError:
     """Like `translate_error`, for a file that is not known to be a database."""
     if is_not_a_database(error):

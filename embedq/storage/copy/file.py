@@ -20,6 +20,7 @@ from embedq.storage.connection import (
     open_writer,
     translate_error,
     translate_file_error,
+    unwrapped,
 )
 from embedq.storage.copy.tables import Progress, Row, Table, require_empty, tables
 from embedq.storage.disk.files import create_private, prepare, translate_os_error
@@ -162,7 +163,7 @@ class FileSource(_File):
 
         try:
             with closing(_open_new(path)) as copy:
-                self._db.backup(copy, pages=1024, progress=report)
+                self._db.backup(unwrapped(copy), pages=1024, progress=report)
                 schema.migrate(copy, self.version())
         except ERRORS as error:
             raise translate_error(error, str(path)) from error
