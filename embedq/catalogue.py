@@ -44,11 +44,26 @@ _SINGULARS: Final = (
 )
 
 
+def _may_be_normal_exit(name: str, fields: Mapping[str, object]) -> bool:
+    """Return whether an event reports the end of a client whose exit status is unknown."""
+    return name == "worker_died" and str(fields.get("cause")).startswith("WorkerDied:")
+
+
+def log_level(name: str, fields: Mapping[str, object]) -> int:
+    """Return the level of an event's log record."""
+    if fields.get("planned") or (name == "unclean_start" and fields.get("interrupted") == 0):
+        return INFO
+    if _may_be_normal_exit(name, fields) and not (fields.get("started") or fields.get("released")):
+        return INFO
+    return CATALOGUE[name].level
+
+
 def log_template(name: str, fields: Mapping[str, object]) -> str:
     """Return the log template of an event, without the parts that its fields leave unknown."""
     text = CATALOGUE[name].text
-    if name == "worker_died" and str(fields["cause"]).startswith("WorkerDied:"):
-        # Without an exit status, the process may also have ended normally.
+    if name == "unclean_start" and fields.get("interrupted") == 0:
+        text = text.replace("interrupted deliveries count as attempts", "nothing was interrupted")
+    if _may_be_normal_exit(name, fields):
         text = text.replace("died: {cause}", "exited or was killed without closing its broker")
     for field, plural, singular in _SINGULARS:
         if fields.get(field) == 1:
@@ -236,7 +251,8 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "worker pid cause rss started released messages",
         "{worker} (process {pid}) died: {cause}; {started} deliveries had started, {released} "
         "were released",
-        "a client process exited without closing its session",
+        "a client process exited without closing its session; logged at INFO if it held no "
+        "delivery and its exit status is unknown",
     ),
     "client_lost": _spec(
         WARNING,
@@ -376,9 +392,10 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     ),
     "unclean_start": _spec(
         WARNING,
-        "path epoch cause",
+        "path epoch cause interrupted",
         "{path} was not closed cleanly; interrupted deliveries count as attempts ({cause})",
-        "the previous host exited without closing the database",
+        "the previous host exited without closing the database; logged at INFO if `interrupted`, "
+        "the number of interrupted deliveries, is 0",
     ),
     "drain_started": _spec(
         INFO,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from embedq.broker.delivery import Delivery
-from embedq.broker.jobs.calls import job_name
+from embedq.broker.jobs.calls import JOB_TIMEOUT, call_timeout, parse_named_call
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.job import AnyJob
 from embedq.jobs.logs.sender import LogSender
@@ -55,7 +55,14 @@ class JobRouter:
 
     def route(self, body: bytes) -> Route | None:
         """Return the route of a call, or None if it names no known job."""
-        return self.route_of(job_name(body))
+        try:
+            call = parse_named_call(body)
+        except (ValueError, TypeError, RecursionError):
+            return None
+        route = self.route_of(call.job)
+        if call.call_timeout is JOB_TIMEOUT or route is None:
+            return route
+        return replace(route, timeout=call_timeout(body, route.timeout))
 
     def route_of(self, name: str) -> Route | None:
         """Return the route of a job, or None if the job is unknown."""
@@ -102,6 +109,7 @@ class JobRouter:
                 job, self._redactor, level, self._log_sender, is_async=is_async
             ),
             stores_logs=level is not None,
+            interruptible=job.interruptible,
         )
 
 

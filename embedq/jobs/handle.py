@@ -214,9 +214,9 @@ class JobHandle(Serializable, Generic[R]):
         """Cancel the job if it is waiting.
 
         Args:
-            force: Also cancel a running job. Its function is not interrupted, but
-                `current_job().cancelled` becomes true, its next step raises `StaleLease`, and its
-                result is discarded.
+            force: Also cancel a running job. `current_job().cancelled` becomes true, its next
+                step raises `StaleLease`, and its result is discarded. Its function is
+                interrupted only if the job has `interruptible=True`.
             cleanup: Let a job that has started compensate. Its current or next wait raises
                 `JobCancelled`, and it is cancelled when it returns or raises that error. If it
                 has not started its next attempt, its first unfinished step raises the error.

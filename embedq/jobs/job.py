@@ -26,7 +26,7 @@ from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, LIMIT_KEY_EXAMP
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.jobs.call import JobCall, Producer
-from embedq.jobs.encoding.codec import CallCodec
+from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.naming import default_name, name_when_imported
@@ -47,6 +47,8 @@ R = TypeVar("R")
 
 _RESULT_TTL_MAX_S: Final = 36_500 * 86_400
 _SPARK: Final = "spark"
+#: Applies to a job with `at_most_once` until it starts. The limit overrides that of its queue.
+_RETRY_BEFORE_START: Final = RetryPolicy(max_attempts=5)
 
 
 class _PoolOptions(TypedDict, total=False):
@@ -107,6 +109,7 @@ class EnqueueOptions(TypedDict, total=False):
     ordering_key: str | None
     limit_key: str | None
     max_attempts: int | None
+    timeout: Duration | None
     headers: Mapping[str, str] | None
     transaction: object
 
@@ -137,7 +140,7 @@ class Job(Generic[P, C, R]):
         check_key(self.name, "job name")
         self.queue = options.get("queue", self.name)
         self.is_async = is_async(function)
-        self.retry = options.get("retry")
+        self.retry = _retry_policy(options)
         self.timeout = parse_timeout(options.get("timeout"))
         self.at_most_once = options.get("at_most_once", False)
         self.interruptible = options.get("interruptible", False)
@@ -165,6 +168,8 @@ class Job(Generic[P, C, R]):
         self._options = _default_put_options(options)
         #: The `transaction` option of `using`.
         self.transaction: object = None
+        #: The `timeout` option of `using` as JSON, if it was passed.
+        self._call_timeout: msgspec.Raw | None = None
         parameters = inspect_signature(function).parameters
         self.takes_spark = _SPARK in self.consumer_options and _SPARK in parameters
         self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
@@ -221,13 +226,19 @@ class Job(Generic[P, C, R]):
                 waits that long, and a further call with its `unique_key` replaces its arguments
                 and restarts the wait, until `max_delay` after the first one. `queue` selects
                 another queue that runs jobs. With `transaction`, a call is stored only if that
-                transaction commits; see `Broker.outbox`.
+                transaction commits; see `Broker.outbox`. `timeout` replaces the job's time limit
+                for each attempt of the call, and None removes it.
         """
         check_known("job.using", options, EnqueueOptions)
+        if self.at_most_once:
+            options.pop("max_attempts", None)
         changed = self.__copy__()
         changed.transaction = options.pop("transaction", self.transaction)
         if (limit_key := options.pop("limit_key", None)) is not None:
             changed._limit_key = lambda *_, **__: limit_key  # noqa: SLF001
+        if "timeout" in options:
+            seconds = parse_timeout(options.pop("timeout"))
+            changed._call_timeout = msgspec.Raw(msgspec.json.encode(seconds))  # noqa: SLF001
         if (queue := options.pop("queue", None)) is not None:
             changed.queue = self._checked_queue(queue)
         changed._options = merge_options(self._options, options, self.name, self.codec.instance)  # noqa: SLF001
@@ -279,6 +290,8 @@ class Job(Generic[P, C, R]):
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call."""
         try:
+            if self._call_timeout is not None:
+                return with_timeout(self.codec.encode(args, kwargs), self._call_timeout)
             return self.codec.encode(args, kwargs)
         except TypeError as error:
             if (hint := self._misplaced_option_hint(kwargs)) is None:
@@ -322,6 +335,7 @@ class Job(Generic[P, C, R]):
         declared = _default_put_options(self.declared_options)
         names = [name for name, value in self._options.items() if declared.get(name) != value]
         names += ["queue"] * (self.queue != self._declared_queue)
+        names += ["timeout"] * (self._call_timeout is not None)
         return names + ["transaction"] * (self.transaction is not None)
 
     def limit_key_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
@@ -406,6 +420,21 @@ def _result_ttl_ms(value: Duration) -> int:
     return to_ms(seconds)
 
 
+def _retry_policy(options: JobOptions) -> RetryPolicy | None:
+    retry = options.get("retry")
+    if not options.get("at_most_once"):
+        return retry
+    if isinstance(retry, RetryPolicy) and retry.max_attempts != 1:
+        raise InvalidOption(
+            "at_most_once=True allows one attempt, but retry has "
+            f"max_attempts={retry.max_attempts!r}",
+            hint="remove retry=, or override an inherited policy with retry=None; to retry a part "
+            "of the job, use step.using(retry=...)",
+            argument="retry",
+        )
+    return _RETRY_BEFORE_START
+
+
 def _default_put_options(options: JobOptions) -> dict[str, Any]:
     found: dict[str, Any] = {}
     if "priority" in options:
@@ -413,7 +442,7 @@ def _default_put_options(options: JobOptions) -> dict[str, Any]:
     retry: object = options.get("retry")
     if isinstance(retry, RetryPolicy):
         # The message stores the limit, because a host of 0.2.0 has no attempt limits by job.
-        if explicit_limit(retry) is not None:
+        if explicit_limit(retry) is not None and not options.get("at_most_once"):
             found["max_attempts"] = retry.max_attempts
     elif retry is not None:
         hint = "write retry=RetryPolicy(max_attempts=3)"

@@ -78,7 +78,7 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
             "use `job.using(max_attempts=4)` for the limit; the delays belong to the declaration: "
             "`@broker.job(retry=RetryPolicy(base=60))`"
         ),
-        "timeout time_limit soft_time_limit job_timeout": f"{_PER_JOB}`@broker.job(timeout=60)`",
+        "time_limit soft_time_limit job_timeout": "use `job.using(timeout=60)`",
         "result_ttl": f'{_PER_JOB}`@broker.job(result_ttl="1h")`',
         "ignore_result": f"{_PER_JOB}`@broker.job(store_result=False)`",
         "job_logs": f'{_PER_JOB}`@broker.job(job_logs="info")`',
@@ -168,7 +168,10 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
         "successful is_finished": 'use `handle.status().state == "succeeded"`',
         "failed is_failed": 'use `handle.status().state == "failed"`',
         "state get_status": "use `handle.status().state`",
-        "revoke": "use `handle.cancel()`, or `handle.cancel(force=True)` for a running job",
+        "revoke": (
+            "use `handle.cancel()`, or `handle.cancel(force=True)` for a running job, which stops "
+            "if it has `@broker.job(interruptible=True)`"
+        ),
         "is_revoked": 'use `handle.status().state == "cancelled"`',
         "requeue": "use `broker.jobs.redrive([handle.id])`",
         "traceback exc_info": "use `handle.status().error`, which includes the traceback",

@@ -76,10 +76,12 @@ class AttemptLog:
         seconds: float,
     ) -> None:
         """Log one handler call before it is settled. A batch prints each traceback once."""
-        if invocation.is_interrupted:
+        if invocation.is_interrupted and invocation.cancel_reason != "forced":
             with suppress(Exception):  # A broken log handler must not prevent settlement.
                 self._explain_interruption(invocation, settlements, seconds)
         write: Callable[..., object] = self._record
+        if invocation.cancel_reason == "forced":  # A client may not know yet that its lease ended.
+            write = self._record_forced
         if invocation.sentry_scopes is not None:
             write = partial(invocation.sentry_scopes.call, write)
         if variables := self._hooks.variables:
@@ -165,6 +167,17 @@ class AttemptLog:
         text = f"job {attempt.name} {verb} after {_duration(seconds)} ({attempt.id})"
         fields = attempt.fields | {"outcome": word}
         self._write(LogEntry(_jobs.name, logging.INFO, text, "", fields, job=attempt.job), None)
+
+    def _record_forced(self, invocation: Invocation, _: object, seconds: float) -> None:
+        if not self.wants_all():
+            return
+        attempt = _Attempt(self._backend, self._spec, invocation.leases[0], seconds)
+        text = f"job {attempt.name} was cancelled after {_duration(seconds)} ({attempt.id})"
+        fields = attempt.fields | {"outcome": "cancelled"}
+        with suppress(Exception):  # A broken log handler must not prevent settlement.
+            self._write(
+                LogEntry(_jobs.name, logging.INFO, text, "", fields, job=attempt.job), None
+            )
 
     def _log_ignored(
         self, invocation: Invocation, exception: BaseException | None, seconds: float

@@ -14,7 +14,13 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any, Final
 
-from embedq.ipc.protocol import KILLED_FOR_DRAIN, KILLED_FOR_TIMEOUT, WorkerExit
+from embedq.broker.backend import Backend
+from embedq.ipc.protocol import (
+    KILLED_FOR_CANCELLATION,
+    KILLED_FOR_DRAIN,
+    KILLED_FOR_TIMEOUT,
+    WorkerExit,
+)
 from embedq.platform.pipes import byte_pipe
 from embedq.platform.process_tree import descendants
 from embedq.platform.processes import (
@@ -28,6 +34,7 @@ from embedq.platform.processes import (
 from embedq.platform.signals import CANCEL, KILL, send_signal
 from embedq.storage.disk.crashlog import parse_fatal_error
 from embedq.workers import worker_process
+from embedq.workers.cancellation_watch import INTERVAL_S, CancellationWatch
 from embedq.workers.worker_status import (
     CELLS,
     HaltFlag,
@@ -104,6 +111,8 @@ class WorkerHandle:
         self._expired, self._signals_sent = 0.0, 0
         self._ignored_timeout = False
         self._killed_for = ""
+        self._watch: CancellationWatch | None = None
+        self._cancelled_at = 0.0
 
     def start(self, halt_flag: HaltFlag) -> None:
         """Spawn the process."""
@@ -152,13 +161,23 @@ class WorkerHandle:
             self._send_kill()
             self._enter(State.KILLED)
 
+    def check_cancellation(self, backend: Backend) -> None:
+        """Detect the forced cancellation of an interruptible call, which `check` then stops."""
+        seq = self.status.seq
+        if not seq or seq != self.status.interruptible_seq or self.status.is_cancelled:
+            self._watch = None
+        elif self._watch is None or self._watch.seq != seq:
+            self._watch = CancellationWatch(backend, seq, delay_s=INTERVAL_S)
+        elif self._watch.is_cancelled():
+            self.status.cancelled_seq, self._cancelled_at = seq, self._monotonic()
+
     def check(self, grace_s: float) -> None:
         """Follow the worker's own status, and act on the deadlines that have passed."""
         self._rss = resident_bytes(self.pid) or self._rss
         # A handler can start just after the request to stop, so EXITING can return to STOPPING.
         if self.state is not State.KILLED and (self.status.stopping or not self.in_service):
             self._enter_shutdown()
-        now, timeout_at = self._monotonic(), self.status.deadline
+        now, timeout_at = self._monotonic(), self._handler_deadline()
         if now >= self._next_signal_at(timeout_at):
             self._escalate(timeout_at)
         elif now < self._state_deadline(grace_s):
@@ -185,7 +204,7 @@ class WorkerHandle:
             self.state, self.changed_at = state, self._monotonic()
 
     def _escalate(self, timeout_at: float) -> None:
-        """Send the next of three signals to a handler that has timed out."""
+        """Send the next of three signals to a handler that has timed out or was cancelled."""
         if timeout_at != self._expired:
             self._expired, self._signals_sent = timeout_at, 0
         self._signals_sent += 1
@@ -195,6 +214,13 @@ class WorkerHandle:
             self._ignored_timeout = True
             self._send(signal.SIGTERM)
             self._enter_shutdown()
+        elif timeout_at == self._cancelled_at:
+            self.kill(KILLED_FOR_CANCELLATION)
+            _log.warning(
+                "killed %s (process %d) because its job was cancelled and did not stop",
+                self._config.name,
+                self.pid,
+            )
         else:
             self.kill(KILLED_FOR_TIMEOUT)
 
@@ -213,7 +239,15 @@ class WorkerHandle:
 
     def deadline(self, grace_s: float) -> float:
         """Return the monotonic time at which `check` will act, which can be infinite."""
-        return min(self._next_signal_at(self.status.deadline), self._state_deadline(grace_s))
+        due = min(self._next_signal_at(self._handler_deadline()), self._state_deadline(grace_s))
+        if self._watch is not None:
+            return min(due, self._monotonic() + INTERVAL_S)
+        return due
+
+    def _handler_deadline(self) -> float:
+        if self.status.is_cancelled:
+            return self._cancelled_at
+        return self.status.deadline
 
     def _next_signal_at(self, timeout_at: float) -> float:
         if not timeout_at or self._killed_for:
@@ -284,6 +318,8 @@ class WorkerHandle:
         killed_for = self._killed_for if code == -KILL else ""
         timeout_s, delay_s = self.status.timeout
         timed_out = killed_for == KILLED_FOR_TIMEOUT
+        is_stopping = self.status.stopping or not self.in_service
+        was_stopped = is_stopping and code in _GRACEFUL_EXIT_CODES
         return WorkerExit(
             self._config.session,
             code,
@@ -293,8 +329,7 @@ class WorkerHandle:
             killed_for,
             timeout_s=timeout_s if timed_out else 0.0,
             delays_s=(delay_s,) if timed_out else (),
-            in_order=(self.status.stopping or not self.in_service)
-            and code in _GRACEFUL_EXIT_CODES,
+            in_order=was_stopped or killed_for == KILLED_FOR_CANCELLATION,
             gives_up=timed_out and self.status.gives_up,
         )
 

@@ -21,9 +21,12 @@ from embedq.support.log_entries import LogEntry
 from embedq.workers.supervision import supervised_thread
 
 #: The number of values in `WorkerStatus`.
-CELLS: Final = 12
+CELLS: Final = 14
 _DEADLINE, _BUSY, _SEQ, _FINISHED, _RELEASED = range(5)
-_ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING, _GIVES_UP, _MAY_SERVE, OUTDATED = range(5, CELLS)
+_ACTION, _TIMEOUT, _RETRY_DELAY, _STOPPING, _GIVES_UP, _MAY_SERVE, OUTDATED = range(5, 12)
+_INTERRUPTIBLE_SEQ, _CANCELLED_SEQ = range(12, CELLS)
+#: The longest interval between a pool's checks of its workers.
+_POLL_S: Final = 5.0
 
 T = TypeVar("T", bound=float)
 _log = logging.getLogger("embedq.workers")
@@ -39,6 +42,11 @@ class SignalAction(IntEnum):
 
     EXPIRE = 0
     INTERRUPT = 1
+
+
+def poll_interval(timeout: float | None) -> float:
+    """Return how often the pool of a consumer with `timeout` reads its workers' status."""
+    return min(_POLL_S, timeout or _POLL_S)
 
 
 def as_doubles(cells: Any) -> MutableSequence[float]:  # noqa: ANN401
@@ -90,6 +98,10 @@ class WorkerStatus:
     may_serve = _Cell(_MAY_SERVE, bool)
     #: Whether the worker must start no further call with its policy. Written by the application.
     is_outdated = _Cell(OUTDATED, bool)
+    #: The latest call that a forced cancellation may stop.
+    interruptible_seq = _Cell(_INTERRUPTIBLE_SEQ, int)
+    #: The latest of those calls that was cancelled. Written by the application.
+    cancelled_seq = _Cell(_CANCELLED_SEQ, int)
 
     def __init__(self, cells: MutableSequence[float]) -> None:
         self.cells = cells
@@ -109,9 +121,14 @@ class WorkerStatus:
         if released:
             cells[_RELEASED] += released
 
-    def has_timed_out(self) -> bool:
-        """Return whether the running handler has passed its deadline."""
-        return 0 < self.deadline <= SystemClock.monotonic()
+    def must_stop(self) -> bool:
+        """Return whether the running handler has passed its deadline, or `is_cancelled`."""
+        return 0 < self.deadline <= SystemClock.monotonic() or self.is_cancelled
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the running call is interruptible, and was cancelled by force."""
+        return 0 < self.cancelled_seq == self.interruptible_seq == self.seq
 
     @property
     def timeout(self) -> tuple[float, float]:

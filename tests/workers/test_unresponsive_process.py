@@ -147,6 +147,14 @@ def test_host_fails_an_attempt_that_is_past_its_timeout(route, scene, name):
     assert (parse.status().state, scene.runs) == ("retrying", 1)
 
 
+@pytest.mark.parametrize("storage", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("declared", [None, 0.5])
+def test_host_applies_the_timeout_of_a_call(scene, declared):
+    scene.start_idle(timeout=declared)
+    parse = scene.parse.using(timeout=3).enqueue()
+    assert "timeout of 3 seconds" in str(wait_until(lambda: parse.status().error))
+
+
 def test_call_that_hangs_at_the_start_of_its_worker_is_ended_by_its_policy(scene):
     broker = scene.broker
     parse = scene.parse.enqueue()

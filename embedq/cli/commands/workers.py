@@ -26,8 +26,8 @@ _ROUTES = {
 def workers(common: GlobalOptions) -> None:
     """List the processes that run jobs or consumers, and what each is running.
 
-    RUNNING is the time since the attempt started. A stuck job has timed out, but its thread or
-    task has not returned. To start a worker, use `embedq run`.
+    RUNNING is the time since the attempt started. A stuck job has timed out or was cancelled, but
+    its thread or task has not returned. To start a worker, use `embedq run`.
     """
     with database.open_reader(common).host() as host:
         found = [] if host is None else list_workers(host)

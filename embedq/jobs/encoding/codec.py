@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from embedq.broker.jobs.calls import JOB_TIMEOUT
 from embedq.errors import InvalidPayload
 from embedq.jobs.encoding.values import (
     UNTYPED,
@@ -39,6 +40,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         typed: The positions and keywords, or True for all, that are also decoded by an annotation
             that only type checkers see. Other arguments with such an annotation are plain JSON.
         handles_failure: The only argument is the `JobStatus` for a failure handler.
+        call_timeout: The seconds, or null, that replace the job's timeout.
     """
 
     job: str
@@ -49,11 +51,17 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     offset: int = 0
     typed: list[int | str] | bool = False
     handles_failure: bool = False
+    call_timeout: msgspec.Raw = JOB_TIMEOUT
 
 
 parse_call = msgspec.json.Decoder(Call).decode
 _encode = msgspec.json.Encoder().encode
 _new_call: Callable[..., Call] = Call  # also takes arguments that are not encoded yet
+
+
+def with_timeout(body: bytes, call_timeout: msgspec.Raw) -> bytes:
+    """Return the body of a call with another `Call.call_timeout`."""
+    return _encode(msgspec.structs.replace(parse_call(body), call_timeout=call_timeout))
 
 
 def _failed_job(data: msgspec.Raw) -> JobStatus:
@@ -201,7 +209,14 @@ class CallCodec:
                 )
             except UnicodeEncodeError:
                 pass  # reported below, with the name of the argument
-        call = self._call(0, args, kwargs)
+        try:
+            call = self._call(0, args, kwargs)
+        except InvalidPayload:
+            call = None
+        if call is None:  # outside the handler, so that an error is not chained to the first
+            positional = [plan.codecs[key][0].normalize(each) for key, each in enumerate(args)]
+            named = {key: plan.codecs[key][0].normalize(each) for key, each in kwargs.items()}
+            call = self._call(0, positional, named)
         keys = (*range(len(args)), *kwargs)
         if all(cls in plan.codecs[key][0].scalars for key, cls in zip(keys, classes, strict=True)):
             if len(plan.plain) < _PLAIN_MAX:
