@@ -46,6 +46,7 @@ API: Final = """
 """.split()
 #: Members without a leading underscore that only embedq itself calls.
 _INTERNAL: Final = """
+    Batch.release_successors Delivery.invocation
     Outbox.connect Outbox.shares_connection Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule

@@ -1,4 +1,4 @@
-"""The precedence in docs/retries.md holds for every order of declarations, pool and role."""
+"""The documented precedence of retry policies holds in every order, pool and role."""
 
 import logging
 import subprocess
