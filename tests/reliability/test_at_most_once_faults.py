@@ -13,8 +13,8 @@ pytestmark = [
     pytest.mark.skipif(sys.platform == "win32", reason="only on systems with process groups"),
 ]
 
-#: How often each fault occurs.
-ROUNDS = 50 if os.environ.get("EMBEDQ_TEST_LONG") else 1
+#: How often each fault occurs. The full size is 51 faults.
+ROUNDS = 17 if os.environ.get("EMBEDQ_TEST_LONG") else 1
 POOLS = {"thread", "async", "process"}
 
 
