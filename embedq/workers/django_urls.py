@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable
 
-from embedq.support.imports import imported_module
+from embedq.support.imports import imported_module, is_importing
 from embedq.support.log_entries import LogEntry
 from embedq.workers.hook_loading import try_load
 from embedq.workers.origin import Origin
@@ -20,7 +19,7 @@ def imported_urlconf() -> str | None:
     if conf is None or not conf.settings.configured:
         return None
     name = getattr(conf.settings, "ROOT_URLCONF", None)
-    if isinstance(name, str) and name in sys.modules:
+    if isinstance(name, str) and (is_importing(name) or imported_module(name)):
         return name
     return None
 
