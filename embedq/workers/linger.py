@@ -7,9 +7,10 @@ claim. The last attempts are excepted: jitter separates them from the message th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from embedq.broker.limits.options import RateDelays
 from embedq.broker.state import Lease
 from embedq.policy import RetryPolicy
 from embedq.workers.spec import ConsumerSpec
@@ -25,15 +26,31 @@ class LingerRules(NamedTuple):
 
     spec: ConsumerSpec
     policy: RetryPolicy
-    #: Whether the consumer has a rate, which may withhold messages that are due.
-    is_throttled: bool
+    #: Requests the current delays from the host.
+    rate_delays: Callable[[], RateDelays]
 
-    def waited_s(self, batch: Sequence[Lease], now_ms: int) -> float:
-        """Return the longest wait of the messages for which `linger` counts from the put."""
-        if self._exhausts_rate(batch):
-            return _longest_wait_s(batch, now_ms)
+    @property
+    def has_rate(self) -> bool:
+        """Whether the consumer has `rate` or `rate_per_key`."""
+        return any(each.rate or each.rate_per_key for each in self.spec.limits)
+
+    def remaining_s(self, batch: Sequence[Lease], limit_s: float, now_ms: int) -> float:
+        """Return how long the batch may wait before the next check, up to `limit_s`."""
+        if (from_put_s := self.spec.linger - _longest_wait_s(batch, now_ms)) > 0:
+            return min(limit_s, from_put_s)
         from_put = [each for each in batch if not self._counts_from_claim(each, now_ms)]
-        return _longest_wait_s(from_put, now_ms)
+        remaining_s = min(limit_s, self.spec.linger - _longest_wait_s(from_put, now_ms))
+        if remaining_s <= 0 or not self.has_rate:
+            return remaining_s
+        delays = self.rate_delays()
+        if delays.due_s < remaining_s:
+            return remaining_s
+        # Only retries still wait, for other retries that are not due yet.
+        first_attempts = [each for each in batch if each.attempt == 1]
+        remaining_s = min(remaining_s, self.spec.linger - _longest_wait_s(first_attempts, now_ms))
+        if delays.any_s < remaining_s:
+            return remaining_s
+        return 0.0
 
     def must_stay_apart(
         self, batch: Sequence[Lease], claimed: Sequence[Lease], now_ms: int
@@ -43,14 +60,8 @@ class LingerRules(NamedTuple):
             return False
         return _longest_wait_s(batch, now_ms) > self.spec.linger
 
-    def _exhausts_rate(self, batch: Sequence[Lease]) -> bool:
-        """Return whether the rate can admit no further message before `linger` ends."""
-        rates = [each.rate for each in self.spec.limits if each.rate]
-        linger_ms = self.spec.linger * 1000
-        return any(len(batch) >= rate.count and rate.period_ms > linger_ms for rate in rates)
-
     def _counts_from_claim(self, lease: Lease, now_ms: int) -> bool:
-        if lease.attempt == 1 and not self.is_throttled:
+        if lease.attempt == 1 and not self.has_rate:
             return False
         if lease.key is not None or any(each.concurrency_per_key for each in self.spec.limits):
             return False  # its lease can block the messages for which the batch would wait

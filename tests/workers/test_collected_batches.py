@@ -9,22 +9,27 @@ import pytest
 
 from embedq import Broker, RetryPolicy
 from embedq.workers.linger import LingerRules
+from tests.ipc.test_features import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 AGE_MS = 3_600_000
 
 
-@pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])
-def rows(request, location, monkeypatch):
-    """A queue whose messages seem an hour old when a consumer collects them."""
-    for name in ("waited_s", "must_stay_apart"):
+@pytest.fixture
+def old_messages(monkeypatch):
+    """Make messages seem an hour old when a consumer collects them."""
+    for name in ("remaining_s", "must_stay_apart"):
 
         def later(*args, method=getattr(LingerRules, name)):  # noqa: B008
             return method(*args[:-1], args[-1] + AGE_MS)
 
         monkeypatch.setattr(LingerRules, name, later)
     monkeypatch.setattr("embedq.workers.options._LINGER_MAX_S", 600.0)
+
+
+@pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])
+def rows(request, location, old_messages):
     with ExitStack() as stack:
         broker = stack.enter_context(Broker(location, durability="normal"))
         if request.param == "client":
@@ -60,7 +65,7 @@ def test_failed_batch_returns_whole(rows, limit):
 
 
 @pytest.mark.parametrize(
-    "limit", [{"rate": "200/s"}, {"rate_per_key": "200/s", "key_header": "k"}]
+    "limit", [{"rate": "1/5ms"}, {"rate_per_key": "1/5ms", "key_header": "k"}]
 )
 def test_batch_collects_what_a_rate_admits(rows, limit):
     rows.put_many(range(20), headers={"k": "a"})
@@ -69,13 +74,58 @@ def test_batch_collects_what_a_rate_admits(rows, limit):
     assert batches == [list(range(10)), list(range(10, 20))]
 
 
-@pytest.mark.parametrize("limit", [{"rate": "20/s"}, {"rate_per_key": "20/s", "key_header": "k"}])
-def test_batch_starts_when_a_rate_withholds_no_more_messages(rows, limit, monkeypatch):
-    monkeypatch.setattr("embedq.workers.claims._LINGER_POLL_S", 0.01)
+@pytest.mark.parametrize(
+    "limit", [{"rate": "2/50ms"}, {"rate_per_key": "2/50ms", "key_header": "k"}]
+)
+def test_batch_starts_when_a_rate_withholds_no_more_messages(rows, limit):
     rows.put_many(range(4), headers={"k": "a"})
     rows.put(4, delay="1d")
     batches = consume(rows, 10, **limit)
     assert wait_until(lambda: batches) == [[0, 1, 2, 3]]
+
+
+@pytest.mark.parametrize("limit", [{"rate": "200/s"}, {"rate": "3/5m"}, {"rate_per_key": "3/5m"}])
+def test_batch_does_not_wait_for_a_blocked_ordering_key(rows, limit):
+    rows.put_many([7, 8], ordering_key="a")
+    rows.get(timeout=TIMEOUT_S).nack(delay="1d")
+    rows.put_many(range(3))
+    batches = consume(rows, 10, **limit)
+    assert wait_until(lambda: batches) == [[0, 1, 2]]
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        {"rate": "6/h"},
+        {"rate_per_key": "6/h"},
+        {"rate": "1/5ms", "rate_per_key": "6/h"},
+        {"rate_per_key": "6/h", "key_header": "k", "fair": True},
+    ],
+)
+def test_batch_starts_with_the_remainder_of_a_quota(rows, limit):
+    rows.put_many(range(9))
+    batches = consume(rows, 4, **limit)
+    wait_until(lambda: len(batches) == 2)
+    assert batches == [[0, 1, 2, 3], [4, 5]]
+
+
+def test_batch_starts_when_its_queue_is_paused(rows):
+    rows.put_many(range(2))
+    batches = consume(rows, 10, rate="1/m")
+    wait_until(lambda: rows.stats().groups[0].leased)
+    rows.pause()
+    assert wait_until(lambda: batches) == [[0]]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("old_messages")
+def test_backlog_starts_at_once_if_the_host_does_not_report_its_rates(tmp_path, release_envs):
+    path = tmp_path / "q.db"
+    with host(path, release_envs["0.7.0"]), Broker(path, role="client") as broker:
+        rows = broker.queue("rows", int)
+        rows.put_many(range(3))
+        batches = consume(rows, 10, rate="2/m")
+        assert wait_until(lambda: batches) == [[0, 1]]
 
 
 def test_batch_starts_when_it_has_the_quota_of_a_long_period(rows):
@@ -94,6 +144,7 @@ def test_batch_starts_when_it_has_the_quota_of_a_long_period(rows):
         (1, {}, {"rate": "200/s", "retry": RetryPolicy(give_up_on=ValueError)}),
         (1, {}, {"rate": "200/s", "retry": RetryPolicy(retry_on=OSError)}),
         (1, {"ttl": "90m"}, {"rate": "200/s"}),
+        (2, {}, {"rate": "1/h"}),
         (2, {"ordering_key": "a"}, {}),
         (2, {"headers": {"k": "a"}}, {"concurrency_per_key": 5, "key_header": "k"}),
         (2, {}, {"retry": RetryPolicy(None, max_age="90m")}),

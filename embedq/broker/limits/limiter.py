@@ -26,7 +26,7 @@ import msgspec
 
 from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
-from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit
+from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, RateDelays
 from embedq.broker.limits.scope import (
     FIRST_TURN,
     LAST_RANK,
@@ -219,6 +219,14 @@ class Limiter:
         if self._keys_deadline is not None and self.needs_keys:
             delays.append(to_ms(self._keys_deadline - SystemClock.monotonic()) + 1)
         return self._engine.now_ms() + min(delays) if delays else None
+
+    def rate_delays(self) -> RateDelays:
+        """Return the delays of the limit without a scope, which is that of a batch consumer."""
+        group, index = self._group, self._index
+        if not self._scopes or group.queue.paused or group.isolated or index.suspects:
+            return RateDelays()  # no claim can extend a batch, whatever the rates admit
+        now = to_ms(self._engine.monotonic())
+        return self._scopes[None].rate_delays(now, has_unscanned=index.has_ready)
 
     def discard(self, seq: int) -> None:
         """Ignore a message that stays in the index. `_scan` removes many in one search."""
@@ -566,6 +574,14 @@ def limits_of(group: GroupState) -> tuple[DeliveryLimit, ...]:
     """Return a group's limits."""
     limiter = group.index.limiter
     return () if limiter is None else limiter.limits
+
+
+def rate_delays(engine: Core, group: GroupState) -> RateDelays:
+    """Implement `Admin.rate_delays`."""
+    with engine.writer.entry, engine.writer.lock:
+        if isinstance(limiter := group.index.limiter, Limiter):
+            return limiter.rate_delays()
+    return RateDelays()
 
 
 def _install(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:

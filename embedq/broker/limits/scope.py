@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
@@ -10,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from random import Random
 from typing import Final
 
-from embedq.broker.limits.options import DeliveryLimit, Rate
+from embedq.broker.limits.options import DeliveryLimit, Rate, RateDelays
 from embedq.broker.ready import FRESH, PRIORITY_LEVELS, ReadyIndex
 
 _SEQ_BITS: Final = 64
@@ -157,6 +158,19 @@ class Scope:
         """Return whether a key has reached its concurrency limit or its rate."""
         slots = self.limit.concurrency_per_key
         return (slots is not None and self.running[key] >= slots) or self.per_key.is_full(key)
+
+    def rate_delays(self, now: int, *, has_unscanned: bool) -> RateDelays:
+        """Return when the rates next admit a message. An unscanned message can have any key."""
+        any_at = now
+        if self.total.is_full():
+            any_at = max(now, self.total.log[0][0])
+        due_at = math.inf
+        if has_unscanned or not all(map(self.per_key.is_full, self.backlogs)):
+            due_at = any_at
+        elif self.backlogs:
+            expiries = (expiry for expiry, key, _ in self.per_key.log if key in self.backlogs)
+            due_at = max(any_at, next(expiries))
+        return RateDelays((any_at - now) / 1000, (due_at - now) / 1000)
 
     def add(self, key: str, rank: int) -> None:
         """Add a waiting message."""
