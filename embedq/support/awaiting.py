@@ -12,6 +12,7 @@ import inspect
 import math
 import re
 import sys
+import threading
 import traceback
 from asyncio import AbstractEventLoop, Future, Task
 from collections.abc import Callable, Iterable, Iterator
@@ -20,7 +21,8 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from types import FrameType, FunctionType, GeneratorType, MethodType
-from typing import Any, Final
+from typing import Any, Final, TypeGuard
+from weakref import WeakKeyDictionary
 
 Timer = asyncio.TimerHandle | asyncio.Timeout
 
@@ -30,6 +32,16 @@ _EXECUTOR: Final = "concurrent.futures.thread"
 _THREAD_MODULES: Final = frozenset({"threading", "queue", _EXECUTOR})
 #: A task in one of these modules can wait for another task as well as for a callback.
 _SYNCHRONIZATION: Final = frozenset({"asyncio.locks", "asyncio.queues"})
+#: nest_asyncio replaces `asyncio.Task` with the Python class, so tasks can have either class.
+_TASK_TYPES: Final = tuple(getattr(asyncio.tasks, name, Task) for name in ("_CTask", "_PyTask"))
+
+#: Whether each future was found in an executor, so that it needs only one search.
+_is_submitted: WeakKeyDictionary[ExecutorFuture[Any], bool] = WeakKeyDictionary()
+
+
+def is_task(future: object) -> TypeGuard[Task[Any]]:
+    """Return whether an object is an asyncio task."""
+    return isinstance(future, _TASK_TYPES)
 
 
 def tasks_with_contexts(loop: AbstractEventLoop) -> Iterator[tuple[Task[Any], Context]]:
@@ -55,7 +67,8 @@ def _callbacks(future: Future[Any]) -> list[object]:
 def _coroutines(task: Task[Any]) -> Iterator[tuple[object, FrameType]]:
     each: object = task.get_coro()
     while frame := getattr(each, "cr_frame", None) or getattr(each, "gi_frame", None):
-        yield each, frame
+        if _module(frame) != "asyncio.futures":  # only the Python class of futures has a frame
+            yield each, frame
         each = getattr(each, "cr_await", None) or getattr(each, "gi_yieldfrom", None)
 
 
@@ -75,7 +88,7 @@ def shielded(future: Future[Any]) -> list[Future[Any]]:
 
 def awaited_futures(future: Future[Any]) -> list[Future[Any]] | None:
     """Return the futures that a task, `gather` or `shield` awaits, or None for another future."""
-    if not isinstance(future, Task):
+    if not is_task(future):
         return getattr(future, "_children", None) or shielded(future) or None
     for frame in frames(future)[-2:]:
         module, function = _module(frame), frame.f_code.co_name
@@ -116,16 +129,33 @@ def is_work(task: Task[Any], future: Future[Any]) -> bool:
     """Return whether a future that a task awaits belongs to an executor or a subprocess."""
     calls = _enclosed(_callbacks(future), "_chain_future.<locals>._call_check_cancel", "source")
     if calls:
-        if calls[0].running() or calls[0].done():
-            return not _is_only_waiting(calls[0])
-        # Otherwise it is queued in an executor, or is the application's own future.
-        names = {name for frame in frames(task) for name in frame.f_code.co_names}
-        return "run_in_executor" in names and "wrap_future" not in names
+        call = calls[0]
+        if not _has_started(call) and call not in _is_submitted:
+            is_to_thread = "asyncio.threads" in map(_module, frames(task))
+            _is_submitted[call] = is_to_thread or call in _queued_calls()
+        if _has_started(call):  # it can leave the queue during the search
+            return not _is_only_waiting(call)
+        return _is_submitted[call]
     return any(
         _module(frame) == "asyncio.subprocess"
         or frame.f_code.co_name == "run_sync_in_worker_thread"  # anyio
         for frame in frames(task)
     )
+
+
+def _has_started(call: ExecutorFuture[Any]) -> bool:
+    return call.running() or call.done()
+
+
+def _queued_calls() -> list[object]:
+    """Return the futures that are queued in any `ThreadPoolExecutor` or `ProcessPoolExecutor`."""
+    threads = threading.enumerate()
+    queues = getattr(sys.modules.get(_EXECUTOR), "_threads_queues", {})
+    items = gc.get_referents(*set(map(queues.get, threads)))  # a `SimpleQueue` is not iterable
+    items += gc.get_referents(*[each for each in items if type(each) is list])  # up to Python 3.12
+    for thread in threads:
+        items += getattr(thread, "pending_work_items", {}).copy().values()
+    return [getattr(each, "future", None) for each in items]
 
 
 def uses_subprocess_pipe(task: Task[Any]) -> bool:

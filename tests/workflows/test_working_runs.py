@@ -4,7 +4,8 @@ import asyncio
 import sys
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing import get_context
 from queue import Queue
 from subprocess import PIPE
 
@@ -82,6 +83,12 @@ async def in_busy_executor(done):
         await asyncio.get_running_loop().run_in_executor(executor, int)
 
 
+async def wrapped_queued_call(done):
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(work_until, done)
+        await asyncio.wrap_future(executor.submit(int))
+
+
 async def wrapped_call(done):
     with ThreadPoolExecutor(1) as executor:
         call = executor.submit(work_until, done)
@@ -109,6 +116,7 @@ WORK = {
     "anyio": in_anyio,
     "queued": in_busy_executor,
     "wrapped": wrapped_call,
+    "wrapped and queued": wrapped_queued_call,
     "wait": in_process(lambda process: process.wait()),
     "communicate": in_process(lambda process: process.communicate()),
     "output": in_process(lambda process: process.stdout.readline()),
@@ -136,6 +144,32 @@ def check_keeps_slot(broker, reported, work, **limits):
 @pytest.mark.parametrize("kind", WORK)
 def test_work_keeps_the_slot(app, reported, kind):
     check_keeps_slot(app, reported, WORK[kind])
+
+
+@pytest.mark.slow
+def test_call_that_is_queued_in_a_process_pool_keeps_the_slot(app, reported):
+    context = get_context("spawn")
+    may_start = context.Event()
+
+    async def work(done):
+        with ProcessPoolExecutor(1, context, may_start.wait, (TIMEOUT_S,)) as executor:
+            calls = [executor.submit(int) for _ in range(5)]  # the first ones count as running
+            start = asyncio.create_task(until(done.is_set))
+            start.add_done_callback(lambda _: may_start.set())
+            await asyncio.wrap_future(calls[-1])
+
+    check_keeps_slot(app, reported, work)
+
+
+@pytest.mark.slow
+def test_call_that_an_idle_thread_has_yet_to_start_keeps_the_slot(app, reported, monkeypatch):
+    monkeypatch.setattr("embedq.jobs.workflows.work_monitor._HANDOFF_S", 0.5)
+
+    async def work(done):
+        await astep("prepare", asyncio.sleep, 0.03)  # the wait opens meanwhile
+        await bare_future(done)
+
+    check_keeps_slot(app, reported, work)
 
 
 def test_work_keeps_the_slot_of_its_key(location, reported):
@@ -186,9 +220,12 @@ def test_later_work_takes_the_slot_again_until_it_ends(location, reported):
 def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
     done, lines, reply = threading.Event(), Queue(), Future()
 
+    def receive_reply():
+        return asyncio.wrap_future(reply)
+
     async def send_request():
         await asyncio.get_running_loop().run_in_executor(None, int)
-        await asyncio.wrap_future(reply)
+        await receive_reply()
 
     def read_lines():
         return [lines.get(timeout=2 * TIMEOUT_S) for _ in range(1)]
@@ -216,7 +253,7 @@ def test_run_that_depends_on_another_call_returns_the_slot(app, kind):
             "aresult": lambda: other.aresult(TIMEOUT_S),
             "event": lambda: asyncio.to_thread(done.wait, 2 * TIMEOUT_S),
             "reader": lambda: asyncio.to_thread(read_lines),
-            "future": lambda: asyncio.wrap_future(reply),
+            "future": receive_reply,
             "reply": send_request,
             "pings": send_pings,
         }

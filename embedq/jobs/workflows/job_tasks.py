@@ -69,7 +69,7 @@ def with_awaited(
         if future in seen or future.done():
             continue
         seen.add(future)
-        task = future if isinstance(future, Task) else task
+        task = future if awaiting.is_task(future) else task
         yield task, future
         if future not in excluded:
             remaining += [(task, each) for each in awaiting.awaited_futures(future) or ()]
@@ -101,7 +101,7 @@ def find_busy(
     for task, future in (*needed, *with_awaited(others, blocked)):
         if _is_busy(future, blocked):
             busy[task] = Busy(task, deadline)
-        elif isinstance(future, Task) and (timer := awaiting.next_timer(future)):
+        elif awaiting.is_task(future) and (timer := awaiting.next_timer(future)):
             is_near = awaiting.due(timer) < deadline
             busy[task] = Busy(task, deadline if is_near else 0, has_timeout=True)
     return list(busy.values())
@@ -138,6 +138,6 @@ def _is_busy(future: Future[Any], blocked: Container[Future[Any]]) -> bool:
     """Return whether a future is a task that is ready to run, or has an unknown source."""
     if future in blocked:
         return False
-    if isinstance(future, Task):
+    if awaiting.is_task(future):
         return awaiting.waiter(future) is None
     return awaiting.awaited_futures(future) is None

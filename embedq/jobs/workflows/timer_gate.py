@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop, Future, Task, TimerHandle
+from asyncio import AbstractEventLoop, Future, TimerHandle
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -34,7 +34,7 @@ class TimerGate:
 
     def watch(self, task: Future[Any] | None) -> None:
         """Hold the timers of a suspended task when they become due."""
-        if self.is_active and isinstance(task, Task) and awaiting.waiter(task) is not None:
+        if self.is_active and awaiting.is_task(task) and awaiting.waiter(task) is not None:
             for timer in awaiting.timers(task):
                 if id(timer) not in self._handles:
                     self._hold(timer, until=self._loop.time() + 2 * _MARGIN_S)

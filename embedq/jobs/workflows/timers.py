@@ -144,13 +144,13 @@ class Timers:
             self._watch(self._other_tasks())
         while self._changed:
             future = self._changed.pop()
-            if future.done() or not isinstance(future, Task):
+            if future.done() or not awaiting.is_task(future):
                 self._seen.discard(future)  # its result may be large
             self._gate.watch(future)
             if future.done() or future in self._in_steps:  # a step's timers are part of it
                 continue
             self._watch(awaiting.awaited_futures(future) or ())
-            if isinstance(future, Task):
+            if awaiting.is_task(future):
                 waiter, timers = awaiting.waiter(future), awaiting.timers(future)
                 self._watched[future] = (waiter, min(timers, key=due, default=None))
                 self._watched_at[future] = SystemClock.monotonic()

@@ -52,7 +52,7 @@ class Unwinding:
         """Raise the suspension in a task, or in the one that awaits another future."""
         if future.done() or future in self.stopped:
             return
-        if not isinstance(future, Task):
+        if not awaiting.is_task(future):
             inner = awaiting.shielded(future)
             if not any(map(self._awaits_user, inner)):  # other shielded work continues
                 self.tasks.difference_update(each for _, each in with_awaited(inner))
