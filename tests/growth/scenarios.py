@@ -95,7 +95,7 @@ def declare(broker):  # noqa: C901
             with suppress(TimeoutError):
                 successor.result(0)
 
-    @job(at_most_once=True)
+    @job(at_most_once=True, retry=None)
     def workflow(*, is_first: bool = True) -> None:
         embedq.gather("children", [echo.call(1), failing.call()], return_exceptions=True)
         embedq.step("after the failure", str)
