@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import random
-from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, Literal, NoReturn
 
 from embedq.app.broker import Broker
 from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released, Suspended
@@ -22,15 +21,14 @@ from embedq.errors import GroupNotFound
 from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.propagation import context_without
-from embedq.testing.loops import call_sync
+from embedq.testing.loops import AsyncCall, HandlerResult, Steps, call_sync
+from embedq.testing.worker_hooks import WorkerHooks
 from embedq.workers.claims import key_tails
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
 
-T = TypeVar("T")
 AttemptOutcome = Literal["acked", "retry", "dead", "released", "suspended", "crashed"]
-HandlerResult = tuple[Any, BaseException | None]
 #: True in a job. An eager sandbox runs what the job enqueues after it has ended.
 POSTPONES_JOBS: Final = contextvars.ContextVar("embedq_postpones_jobs", default=False)
 
@@ -62,18 +60,6 @@ class Attempt:
     error: BaseException | None
 
 
-class AsyncCall(NamedTuple):
-    """A call of an `async def` handler, and the application's event loop if it has one."""
-
-    function: Callable[[], Coroutine[Any, Any, HandlerResult]]
-    loop: asyncio.AbstractEventLoop | None
-
-
-#: A computation that yields its async calls, so that sync and async methods can share it. It
-#: receives None for a call that cannot start yet.
-Steps = Generator[AsyncCall, HandlerResult | None, T]
-
-
 class InlineConsumer(Runner):
     """Claims, handles and settles the messages of one consumer, regardless of its pool."""
 
@@ -95,10 +81,8 @@ class InlineConsumer(Runner):
         self._errors[invocation] = error
         return [] if isinstance(error, Crash) else super().raised(invocation, error)
 
-    def handle_next(
-        self, prepare: Callable[[Broker], Steps[bool]], *, crash: bool
-    ) -> Steps[list[Attempt]]:
-        """Handle one message or batch, if any is ready. `prepare` runs the start hooks."""
+    def handle_next(self, worker: WorkerHooks, *, crash: bool) -> Steps[list[Attempt]]:
+        """Handle one message or batch, if any is ready."""
         engine = self._engine
         if self._is_fair:  # the idle check scans the backlog, which requests the missing keys
             engine.admin.wait_idle([(self.spec.queue, self.spec.group)], 0, retries=False)
@@ -112,8 +96,9 @@ class InlineConsumer(Runner):
         invocation.deadline, started = None, engine.monotonic()
         settlements = None
         try:
-            if (yield from prepare(self.broker)):
-                settlements = yield from self._call_handler(invocation)
+            if (yield from worker.start(self.broker.loop, is_async=invocation.route.is_async)):
+                loop = self.broker.loop or worker.loop
+                settlements = yield from self._call_handler(invocation, loop)
         except BaseException:
             engine.settle([(lease, RELEASED) for lease in leases])
             raise
@@ -143,7 +128,9 @@ class InlineConsumer(Runner):
         tails = key_tails(self, leases)
         return leases + claim(size - len(leases), tails=tails).leases if tails else leases
 
-    def _call_handler(self, invocation: Invocation) -> Steps[Settlements | None]:
+    def _call_handler(
+        self, invocation: Invocation, loop: asyncio.AbstractEventLoop | None
+    ) -> Steps[Settlements | None]:
         if not invocation.route.is_async:
             return call_sync(lambda: self._new_context().run(self.run, invocation))
         arguments = self.decode_arguments(invocation)
@@ -154,7 +141,7 @@ class InlineConsumer(Runner):
             handler = self.await_handler(invocation, arguments)
             return await asyncio.create_task(handler, context=self._new_context())
 
-        if (result := (yield AsyncCall(call, self.broker.loop))) is None:
+        if (result := (yield AsyncCall(call, loop))) is None:
             return None
         value, error = result
         return (

@@ -1,11 +1,11 @@
-"""Blocking calls that a sandbox makes for a coroutine, but without its running event loop."""
+"""Calls that a sandbox makes on an event loop, or for a coroutine without its running loop."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack
 from contextvars import ContextVar, copy_context
 from threading import current_thread
-from typing import Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from embedq.support.imports import imported_module
 from embedq.support.wakeup import wait_for_result
@@ -14,6 +14,19 @@ from embedq.workers.thread_pool import running_loop
 T = TypeVar("T")
 #: The event loops that cannot proceed until the current code has returned.
 BLOCKED_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("embedq_loops", default=())
+HandlerResult = tuple[Any, BaseException | None]
+
+
+class AsyncCall(NamedTuple):
+    """A call of an `async def` handler or hook, and its event loop if it needs a certain one."""
+
+    function: Callable[[], Coroutine[Any, Any, HandlerResult]]
+    loop: asyncio.AbstractEventLoop | None
+
+
+#: A computation that yields its async calls, so that sync and async methods can share it. It
+#: receives None for a call that cannot start yet.
+Steps = Generator[AsyncCall, HandlerResult | None, T]
 
 
 def call_outside_loop(function: Callable[[], T]) -> T:

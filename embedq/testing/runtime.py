@@ -14,6 +14,8 @@ from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.testing.consumer import POSTPONES_JOBS
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
+from embedq.testing.worker_hooks import WorkerHooks
+from embedq.workers.hooks import Hooks
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.registry import Consumers
 from embedq.workers.services import Service, ServiceFactory
@@ -27,7 +29,10 @@ class SandboxRuntime(Runtime):
     requires_start = False
     shares_connections = True
 
-    def __init__(self, sandbox: SandboxHooks, clock: Clock) -> None:
+    def __init__(
+        self, sandbox: SandboxHooks, clock: Clock, worker_of: Callable[[Hooks], WorkerHooks]
+    ) -> None:
+        self._worker_of = worker_of
         self._sandbox = sandbox
         self._clock = clock
         self.engines: dict[object, SandboxEngine] = {}
@@ -66,7 +71,8 @@ class SandboxRuntime(Runtime):
         """Return a manager that starts no threads."""
         manager = _IdleManager(node.backend, loop=loop, application=node)
         if loop is not None and consumers.hooks.uses_loop:
-            manager.hooks = consumers.hooks  # the sandbox can outlast the application's loop
+            manager.hooks = consumers.hooks
+            manager.worker = self._worker_of(consumers.hooks)
         return manager
 
     def prepare_run(self, join: Callable[[], object], /, *, burst: bool) -> bool:
@@ -87,6 +93,22 @@ class SandboxRuntime(Runtime):
 
 
 class _IdleManager(ConsumerManager):
+    #: Set if async hooks use the application's loop, which can end before the sandbox.
+    worker: WorkerHooks | None = None
+
+    def run_start_hooks(self) -> None:
+        """Do nothing, because the sandbox calls them before the first handler."""
+
+    async def arun_start_hooks(self) -> None:
+        """Start the hooks that use the application's loop."""
+        if self.worker is not None:
+            await self.worker.astart()
+
+    def run_stop_hooks(self) -> None:
+        """Stop the hooks that use the application's loop."""
+        if self.worker is not None and not self._blocks_hooks():
+            self.worker.stop()
+
     def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
         """Do nothing, because the sandbox calls the handlers."""
 

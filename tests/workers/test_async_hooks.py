@@ -212,3 +212,38 @@ def test_sandbox_that_ends_inside_the_loop_runs_the_stop_hooks_and_warns(caplog)
 
     asyncio.run(main())
     assert "use `async with broker:`" in caplog.text
+
+
+def test_sandbox_restarts_the_hooks_for_each_loop():
+    async def serve():
+        await (await shop.job.aenqueue()).aresult()
+
+    async def serve_in_lifespan():
+        async with shop.broker:
+            await serve()
+
+    with Sandbox():
+        shop = Shop()
+        shop.broker.on_worker_start(shop.loops.clear)
+        shop.broker.on_worker_start(lambda: asyncio.run(asyncio.sleep(0)))
+        for main in (serve, serve_in_lifespan):
+            shop.job.enqueue().result()
+            asyncio.run(main())
+            assert len(shop.loops) == 1
+    assert shop.calls == ["start", "work", "stop"] * 4
+
+
+def test_eager_sandbox_runs_no_job_during_the_start_hooks():
+    async def warm_up():
+        await shop.job.aenqueue()
+        await shop.note("warmed")
+
+    async def main():
+        async with shop.broker:
+            await shop.job.aenqueue()
+
+    with Sandbox(eager=True):
+        shop = Shop()
+        shop.broker.on_worker_start(warm_up)
+        asyncio.run(main())
+    shop.check("start", "warmed", "work", "work", "stop")
