@@ -44,6 +44,7 @@ P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.
 C = TypeVar("C")
 R = TypeVar("R")
+_HasSpark_co = TypeVar("_HasSpark_co", covariant=True)
 
 _RESULT_TTL_MAX_S: Final = 36_500 * 86_400
 _SPARK: Final = "spark"
@@ -453,35 +454,46 @@ def _default_put_options(options: JobOptions) -> dict[str, Any]:
 AnyJob = Job[..., Any, Any]
 
 
-class JobDecorator(Protocol):
-    """The decorator that `Broker.job` returns when it is called with options."""
+class _Decorator(Protocol[_HasSpark_co]):
+    """The decorator that `Broker.job` returns when it is called with options.
+
+    The parameters of a Spark job are untyped, because `enqueue` omits `spark`. With a separate
+    class for that case, mypy would infer `Any` for `broker.job(**options)`.
+    """
 
     @overload
     def __call__(
-        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
+        self: JobDecorator,
+        function: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[JobOptions],
     ) -> Job[P, Coroutine[Any, Any, R], R]: ...
     @overload
     def __call__(
-        self, function: Callable[P, R], /, **options: Unpack[JobOptions]
+        self: JobDecorator, function: Callable[P, R], /, **options: Unpack[JobOptions]
     ) -> Job[P, R, R]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
-        self, /, *, spark: Callable[[], Any], **options: Unpack[OptionsWithoutSpark]
-    ) -> SparkJobDecorator: ...
-    @overload
-    def __call__(self, /, **options: Unpack[JobOptions]) -> JobDecorator: ...
-
-
-class SparkJobDecorator(Protocol):
-    """Like `JobDecorator`, but the parameters are untyped, because `enqueue` omits `spark`."""
-
-    @overload
     def __call__(
-        self, function: Callable[..., Coroutine[Any, Any, R]], /, **options: Unpack[JobOptions]
+        self: SparkJobDecorator,
+        function: Callable[P, Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[JobOptions],
     ) -> Job[..., Coroutine[Any, Any, R], R]: ...
     @overload
     def __call__(
-        self, function: Callable[..., R], /, **options: Unpack[JobOptions]
+        self: SparkJobDecorator, function: Callable[P, R], /, **options: Unpack[JobOptions]
     ) -> Job[..., R, R]: ...
     @overload
-    def __call__(self, /, **options: Unpack[JobOptions]) -> SparkJobDecorator: ...
+    def __call__(
+        self, /, *, spark: Callable[[], Any], **options: Unpack[OptionsWithoutSpark]
+    ) -> SparkJobDecorator: ...
+    @overload
+    def __call__(self, /, **options: Unpack[JobOptions]) -> Self: ...
+
+    @property
+    def _has_spark(self) -> _HasSpark_co:
+        """Distinguishes the two cases for type checkers."""
+
+
+JobDecorator = _Decorator[Literal[False]]
+SparkJobDecorator = _Decorator[Literal[True]]

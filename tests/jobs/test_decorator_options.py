@@ -10,7 +10,7 @@ from tests.checkout import ROOT
 
 #: With --strict, a `type: ignore` on a line without that error is itself an error.
 PROGRAM = """
-from typing import assert_type
+from typing import Any, assert_type
 from embedq import Broker, gather
 
 broker = Broker("app.db")
@@ -33,6 +33,14 @@ def invoice(order: int) -> str:
 @job(priority=1)(timeout=None)
 async def mail(order: int) -> None: ...
 
+options: dict[str, Any] = {}
+
+@broker.job(**options)
+def unpacked(order: dict[str, Any]) -> str:
+    return "invoice"
+
+assert_type(unpacked.enqueue({}).result(), str)
+unpacked.enqueue(1)  # type: ignore[arg-type]
 assert_type(count.enqueue(1000).result(), int)
 assert_type(count(Session(), 1000), int)
 assert_type(last.enqueue(1000).result(), int)
