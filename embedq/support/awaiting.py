@@ -24,6 +24,8 @@ from types import FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, TypeGuard
 from weakref import WeakKeyDictionary
 
+from embedq.support.imports import imported_module
+
 Timer = asyncio.TimerHandle | asyncio.Timeout
 
 _TASKS: Final = "asyncio.tasks"
@@ -150,7 +152,7 @@ def _has_started(call: ExecutorFuture[Any]) -> bool:
 def _queued_calls() -> list[object]:
     """Return the futures that are queued in any `ThreadPoolExecutor` or `ProcessPoolExecutor`."""
     threads = threading.enumerate()
-    queues = getattr(sys.modules.get(_EXECUTOR), "_threads_queues", {})
+    queues = getattr(imported_module(_EXECUTOR), "_threads_queues", {})
     items = gc.get_referents(*set(map(queues.get, threads)))  # a `SimpleQueue` is not iterable
     items += gc.get_referents(*[each for each in items if type(each) is list])  # up to Python 3.12
     for thread in threads:
