@@ -463,14 +463,17 @@ class _Decorator(Protocol[_HasSpark_co]):
 
     @overload
     def __call__(
-        self: JobDecorator,
+        self: _Decorator[Literal[False]],
         function: Callable[P, Coroutine[Any, Any, R]],
         /,
         **options: Unpack[JobOptions],
     ) -> Job[P, Coroutine[Any, Any, R], R]: ...
     @overload
     def __call__(
-        self: JobDecorator, function: Callable[P, R], /, **options: Unpack[JobOptions]
+        self: _Decorator[Literal[False]],
+        function: Callable[P, R],
+        /,
+        **options: Unpack[JobOptions],
     ) -> Job[P, R, R]: ...
     @overload
     def __call__(
@@ -495,5 +498,5 @@ class _Decorator(Protocol[_HasSpark_co]):
         """Distinguishes the two cases for type checkers."""
 
 
-JobDecorator = _Decorator[Literal[False]]
+JobDecorator = _Decorator[Any]  # pyright prefers the wider result of two matching overloads
 SparkJobDecorator = _Decorator[Literal[True]]
