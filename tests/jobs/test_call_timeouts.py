@@ -15,7 +15,7 @@ def effective_timeout():
 
 
 @pytest.fixture
-def broker(sandbox_storage, embedq_sandbox, path):
+def broker(embedq_sandbox, path):
     return Broker(path)
 
 
@@ -46,6 +46,7 @@ def test_gather_and_enqueued_jobs(broker, job):
     assert broker.get_job(sender.using(timeout=7).enqueue().result()).result() == 60
 
 
+@pytest.mark.usefixtures("sandbox_storage")
 def test_retry_redrive_and_failure_handler(broker, embedq_sandbox):
     seen = []
 
@@ -72,6 +73,7 @@ def test_continuation_keeps_the_timeout(broker):
     assert count.using(timeout=5).enqueue(2).result() == 5
 
 
+@pytest.mark.usefixtures("sandbox_storage")
 def test_debounced_call_has_the_newest_timeout(job):
     debounced = job.using(unique_key="key", debounce="1s")
     for newest, expected in [(debounced.using(timeout=7), 7), (debounced, 60)]:

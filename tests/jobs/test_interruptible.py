@@ -263,7 +263,7 @@ def test_shorter_timeout_of_a_call(start, pool, timeout):
     assert len({each.result(TIMEOUT_S) for each in handles}) == 1
 
 
-@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("pool", [*POOLS[1:], "processes"])
 def test_longer_timeout_of_a_call(start, pool):
     _, job, _ = start(pool, timeout=0.1, concurrency=3)
     handles = [job.using(timeout=each).enqueue(json.dumps(each)) for each in (3600, None)]
