@@ -520,7 +520,7 @@ class Broker:
             return self._jobs
 
     @overload
-    def job(  # type: ignore[overload-overlap]
+    def job(
         self, /, *, spark: Callable[[], Any], **options: Unpack[OptionsWithoutSpark]
     ) -> SparkJobDecorator: ...
     @overload
