@@ -406,3 +406,21 @@ def test_handler_failure_cancels_the_jobs_of_its_threads(app, spark, tmp_path):
     assert done.wait(TIMEOUT_S)
     others[0].join(TIMEOUT_S)
     assert left == []
+
+
+def test_forced_cancellation_ends_the_tasks_of_an_interruptible_job(app, spark, tmp_path):
+    marks = tmp_path / "marks"
+
+    @app.broker.job(name="report", spark=lambda: spark, interruptible=True)
+    def report(spark, is_long):
+        if is_long:
+            long_job(spark, marks)
+        return spark.range(3).count()
+
+    handle = report.enqueue(is_long=True)
+    wait_until(lambda: has_started(marks))
+    assert handle.cancel(force=True)
+    assert report.enqueue(is_long=False).result(TIMEOUT_S) == 3
+    wait_until(lambda: not workers_left(marks) and not app.broker.stats().stuck)
+    assert handle.status().state == "cancelled"
+    assert app.events("handler_failed") == app.events("handler_timeout") == []
