@@ -46,7 +46,7 @@ API: Final = """
 """.split()
 #: Members without a leading underscore that only embedq itself calls.
 _INTERNAL: Final = """
-    Batch.release_successors Delivery.invocation
+    Batch.release_successors
     Outbox.connect Outbox.shares_connection Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
@@ -333,7 +333,7 @@ def _api_entry(path: str) -> Iterable[str]:
     # Classes that users do not construct have no Args section.
     if "Args:" in text or not inspect.isclass(target):
         yield _code(signature_of(target.__name__, target))
-    elif fields := fields_of(target, omit=frozenset({"origin"})):
+    elif fields := fields_of(target, omit=frozenset({"origin", "invocation"})):
         yield _code(fields)
     yield text
     members = dict(inspect.getmembers(target))

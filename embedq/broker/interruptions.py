@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
 from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.broker.failure_log import log_crash
-from embedq.broker.lease_recovery import left_open, open_delivery_outcome
+from embedq.broker.lease_recovery import has_start_marker, left_open, open_delivery_outcome
 from embedq.broker.redaction import Redact, encode_error
 from embedq.broker.refill import rebuild_index, recover_leases
 from embedq.broker.state import GroupState
@@ -31,7 +31,6 @@ from embedq.message import ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.ops import Fail, Op, Release
 from embedq.storage.ops.recovery import MarkUnreported
-from embedq.storage.read.journal import has_start_marker
 from embedq.storage.read.open_deliveries import unreported_attempts
 from embedq.storage.rows import DeliveryRow
 from embedq.storage.writer import Task
@@ -219,7 +218,7 @@ def _log_retry(engine: Core, group: GroupState, found: Interruption) -> None:
     waiting = engine.store.query(lambda db: db.execute(sql.WAITING, (seq,)).fetchone())
     if found.outcome is not Outcome.CRASHED or waiting is None:
         return
-    if engine.reader.read(has_start_marker, seq):
+    if has_start_marker(engine, group, seq):
         return
     limit = own if type(own := waiting[-1]) is int else group.max_attempts_for(seq)
     if not (0 < limit <= attempt or 0 < (group.queue.policy.max_crashes or 0) <= crashes):

@@ -17,6 +17,7 @@ from embedq.broker.state import GroupState, Lease, LivenessCheck
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
 from embedq.storage.read import journal, ranges
+from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.open_deliveries import open_before, resumable_sessions
 from embedq.storage.read.sessions import awaited_sessions
 from embedq.storage.rows import DeliveryRow, LastDelivery
@@ -84,6 +85,11 @@ def adopt_delivery(engine: Core, group: GroupState, seq: int, entry: Entry) -> b
     return True
 
 
+def has_start_marker(engine: Core, group: GroupState, seq: int) -> bool:
+    """Return whether a group has started a message as a job with `at_most_once`."""
+    return group.name == JOB_GROUP and engine.reader.read(journal.has_start_marker, seq)
+
+
 def _restore_lease(
     engine: Core,
     recovered: RecoveredLeases,
@@ -98,7 +104,7 @@ def _restore_lease(
     entry.chances = group.chances_left(row.seq, entry, row.attempt - 1) if entry.suspect else 0
     lease = Lease(group, row.seq, row.attempt, counter, deadline, row.session)
     lease.entry = entry
-    lease.has_start_marker = engine.reader.read(journal.has_start_marker, row.seq)
+    lease.has_start_marker = has_start_marker(engine, group, row.seq)
     group.add_lease(lease)
     group.rescan_keys.add(entry.key)  # the previous host may have run a seek
     engine.deadlines.add(deadline, [lease])

@@ -13,7 +13,7 @@ from embedq.broker.dispositions import AckWithResult
 from embedq.broker.features import Feature
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
-from embedq.jobs.at_most_once import record_start
+from embedq.jobs.at_most_once import arecord_start, record_start
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.encoding.codec import Call, parse_call
@@ -106,7 +106,7 @@ async def arun_job(  # noqa: C901
         await asyncio.to_thread(_reject_arguments, delivery, error)
         raise
     if job.at_most_once and run == 1:
-        await asyncio.to_thread(record_start, delivery)
+        await arecord_start(delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None

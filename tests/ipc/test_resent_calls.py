@@ -226,6 +226,7 @@ FENCED = {
     "job_finish_cleanup": lambda r: r.running_job(),
     "job_open_waits": lambda r: [*r.running_job(), [Opening(GATHER, CHILD)], [], False],
     "job_record_start": lambda r: [*r.running_job(), 7],
+    "job_withdraw_start": lambda r: [*r.running_job(), 7],
     "job_save_cause": lambda r: [*r.running_job(), Cause(1)],
     "job_save_observations": lambda r: [*r.running_job(), [], {"step": 1}],
     "job_save_progress": lambda r: [*r.running_job(), JobProgress(1)],

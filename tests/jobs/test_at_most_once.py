@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
@@ -14,6 +15,7 @@ import embedq
 from embedq import Broker, InvalidOption, Retry, RetryPolicy, StaleLease, UnsupportedOption
 from embedq.broker.acks import ReleaseTask
 from embedq.broker.dispositions import NOT_REPEATED
+from embedq.jobs import at_most_once
 from embedq.lifecycle import Outcome
 from embedq.storage.read import journal
 from embedq.testing import Crash, Sandbox
@@ -189,6 +191,50 @@ def test_marker_is_idempotent_and_fenced(idle):
     assert [record_start(delivery, run_id) for run_id in (1, 1, 2)] == [True, True, False]
 
 
+def test_run_withdraws_only_its_own_marker(idle):
+    once(idle)(lambda: None).enqueue()
+    delivery = idle.queue("once").get(0)
+    record_start(delivery, 1)
+    for run_id, is_withdrawn in [(2, False), (1, True)]:
+        idle.backend.admin.job_withdraw_start("once", delivery.seq, delivery.lease.counter, run_id)
+        assert record_start(delivery, 3) is is_withdrawn
+
+
+def test_marker_does_not_apply_to_another_group(app, box):
+    audited = []
+
+    @app.queue("once").consumer(group="audit")
+    def audit(_):
+        audited.append(1)
+        if len(audited) == 1:
+            raise Crash
+
+    once(app)(lambda: None).enqueue()
+    record_start(app.queue("once").get(0))
+    box.run_until_idle()
+    assert [each.outcome for each in box.attempts] == ["crashed", "acked"]
+
+
+def test_async_call_starts_while_the_default_executor_is_busy(app):
+    release = threading.Event()
+
+    @once(app)
+    async def job():
+        release.set()
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        async with app:
+            await job.enqueue().aresult(processes.TIMEOUT_S)  # the first claim uses the executor
+            release.clear()
+            busy = loop.run_in_executor(None, release.wait, processes.TIMEOUT_S)
+            job.enqueue()
+            assert await busy
+
+    asyncio.run(main())
+
+
 def test_expired_lease_becomes_a_dead_letter(idle, clock):
     once(idle)(lambda: None).enqueue()
     record_start(idle.queue("once").get(0))
@@ -257,6 +303,27 @@ def test_timeout_fails_the_call(job_folder, pool):
         job.enqueue()
         (attempt,) = dead_letter(broker).attempts
     assert attempt.outcome is Outcome.TIMED_OUT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["thread", "async"])
+def test_shutdown_during_the_commit_of_the_marker_keeps_the_call(job_folder, monkeypatch, pool):
+    write, has_written = at_most_once.write_fenced, threading.Event()
+
+    def write_until_shutdown(delivery, *arguments):
+        result = write(delivery, *arguments)
+        has_written.set()
+        wait_until(lambda: delivery.cancelled.requested)
+        return result
+
+    broker, job = deploy.deploy(declare, pool, grace=0)
+    with monkeypatch.context() as patch, broker:
+        patch.setattr(at_most_once, "write_fenced", write_until_shutdown)
+        job.enqueue()
+        assert has_written.wait(processes.TIMEOUT_S)
+    assert started_pids() == []
+    with broker:
+        wait_until(started_pids)
 
 
 @pytest.mark.slow

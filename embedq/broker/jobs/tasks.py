@@ -13,7 +13,7 @@ from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
 from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
-from embedq.storage.ops.start_markers import SaveStartMarker
+from embedq.storage.ops.start_markers import DeleteStartMarker, SaveStartMarker
 from embedq.storage.ops.workflows import MarkHandled
 from embedq.storage.read import jobs as job_queries, reopening
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
@@ -95,6 +95,15 @@ def record_start(engine: Core, queue: str, seq: int, token: int, run_id: int) ->
     return op.may_start
 
 
+def withdraw_start(engine: Core, queue: str, seq: int, token: int, run_id: int) -> None:
+    """Implement `Admin.job_withdraw_start`."""
+    group = get_group(get_queue(engine, queue), JOB_GROUP)
+    task = _StartMarkerTask(group, seq, token, [DeleteStartMarker(seq, run_id)])
+    engine.writer.run(task)
+    if task.stale:
+        raise stale_attempt(engine, seq)
+
+
 class FencedTask(StoreOnlyTask):
     """Commit operations only if a lease is still current."""
 
@@ -113,12 +122,12 @@ class FencedTask(StoreOnlyTask):
 
 
 class _StartMarkerTask(FencedTask):
-    """Commit a start marker, and record it in the job's lease."""
+    """Save or delete a start marker, and record that in the job's lease."""
 
     def apply(self) -> None:
         lease = self._group.leases.get(self._seq)
         if lease is not None and not self.stale:
-            lease.has_start_marker = True
+            lease.has_start_marker = isinstance(self._ops[0], SaveStartMarker)
 
 
 class CancelJobTask(PurgeTask):

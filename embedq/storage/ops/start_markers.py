@@ -27,11 +27,13 @@ class SaveStartMarker(Op, msgspec.Struct):
 
 
 class DeleteStartMarker(Op, msgspec.Struct):
-    """Allow the next run of a job that the same commit suspends or continues."""
+    """Allow the next run of a job. With `run_id`, the marker of another run remains."""
 
     seq: int
+    run_id: int | None = None
 
     def execute(self, tx: Transaction) -> None:
         notes = journal.get_state(tx.connection, self.seq).attempts
-        notes.pop(journal.START_MARKER.format(seq=self.seq), None)
-        set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(notes))
+        owner = notes.pop(journal.START_MARKER.format(seq=self.seq), None)
+        if self.run_id in {None, owner}:
+            set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(notes))
