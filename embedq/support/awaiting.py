@@ -156,7 +156,8 @@ def _queued_calls() -> list[object]:
     items = gc.get_referents(*set(map(queues.get, threads)))  # a `SimpleQueue` is not iterable
     items += gc.get_referents(*[each for each in items if type(each) is list])  # up to Python 3.12
     for thread in threads:
-        items += getattr(thread, "pending_work_items", {}).copy().values()
+        if isinstance(pending := getattr(thread, "pending_work_items", None), dict):
+            items += pending.copy().values()
     return [getattr(each, "future", None) for each in items]
 
 
