@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-
 from embedq.support.imports import imported_module, is_importing
-from embedq.support.log_entries import LogEntry
 from embedq.workers.hook_loading import try_load
 from embedq.workers.origin import Origin
 from embedq.workers.registry import Consumers
@@ -24,19 +20,24 @@ def imported_urlconf() -> str | None:
     return None
 
 
-def import_urlconf(name: str, consumers: Consumers, log: Callable[[LogEntry], None]) -> None:
-    """Import a URLconf, and log a warning if that fails.
+class UrlconfFailed(Exception):
+    """The worker must be replaced, because a partial import can leave broken signal receivers."""
+
+
+def import_urlconf(name: str, consumers: Consumers) -> None:
+    """Import a URLconf without its hooks, which need `import_in_workers`. Raises UrlconfFailed.
 
     Call this before the worker connects, so that it cannot repeat the module's puts.
     """
+    hooks = consumers.hooks.registrations
     error = try_load(Origin(name), consumers.hooks, may_block=True)
+    consumers.hooks.set_registrations(hooks)
     if error is None:
         return
     reason = consumers.redact_line(f"{type(error).__name__}: {error}")
     if isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED:
         reason = "it uses the broker at import time, which every worker would repeat"
-    text = (
-        f"a worker process cannot import the URLconf {name!r} ({reason}), so the signal receivers "
-        "of its modules may be missing; correct the module, or connect them in AppConfig.ready()"
+    raise UrlconfFailed(
+        f"worker processes cannot import the URLconf {name!r} ({reason}), so they lack the signal "
+        "receivers of its modules; correct the module, or connect them in AppConfig.ready()"
     )
-    log(LogEntry("embedq.workers", logging.WARNING, text))

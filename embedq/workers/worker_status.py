@@ -153,6 +153,7 @@ class Notification(msgspec.Struct, frozen=True, array_like=True):
     if "final" is true). `text` is the event name, hook, count or reason. The field "summary" of
     "refused" is the reason without a traceback. The `fields` of "log" are those of a `LogEntry`.
     "recycle" means that the worker has reached a limit, and "near_limit" that it soon will.
+    "urlconf" means that it exits because it cannot import Django's URLconf.
     """
 
     kind: str

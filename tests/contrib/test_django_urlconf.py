@@ -17,13 +17,16 @@ JOBS = """
 import sys
 from embedq.contrib.django import broker
 
+receivers = []
+
 @broker.job(pool="process", concurrency=1)
 def has_urls():
-    return "urls" in sys.modules
+    return "urls" in sys.modules or bool(receivers)
 """
 URLS = """
 from multiprocessing import parent_process
-from jobs import broker, has_urls
+from jobs import broker, has_urls, receivers
+receivers.append("connected by a complete or partial import")
 """
 MAIN = """
 import django
@@ -55,6 +58,12 @@ def run_project(tmp_path, monkeypatch):
 @pytest.mark.parametrize("urls", ["", "broker.start()"])
 def test_worker_imports_the_urlconf(run_project, urls):
     assert run_project(urls) == ("True 1", "")
+
+
+def test_hook_in_the_urlconf_does_not_run_in_a_worker(run_project):
+    output, log = run_project("broker.on_worker_start(lambda: parent_process() and 1 / 0)")
+    assert output == "True 1"
+    assert "import_in_workers=True" in log
 
 
 def test_worker_skips_a_urlconf_that_the_application_has_not_imported(run_project):
