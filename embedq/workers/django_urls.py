@@ -25,18 +25,20 @@ class UrlconfFailed(Exception):
 
 
 def import_urlconf(name: str, consumers: Consumers) -> None:
-    """Import a URLconf without its hooks, which need `import_in_workers`. Raises UrlconfFailed.
+    """Import a URLconf. Raise UrlconfFailed if that fails or changes the hooks of the worker.
 
     Call this before the worker connects, so that it cannot repeat the module's puts.
     """
     hooks = consumers.hooks.registrations
     error = try_load(Origin(name), consumers.hooks, may_block=True)
-    consumers.hooks.set_registrations(hooks)
-    if error is None:
-        return
-    reason = consumers.redact_line(f"{type(error).__name__}: {error}")
     if isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED:
         reason = "it uses the broker at import time, which every worker would repeat"
+    elif error is not None:
+        reason = consumers.redact_line(f"{type(error).__name__}: {error}")
+    elif consumers.hooks.registrations != hooks:
+        reason = "it calls propagate(), or registers a hook without import_in_workers=True"
+    else:
+        return
     raise UrlconfFailed(
         f"worker processes cannot import the URLconf {name!r} ({reason}), so they lack the signal "
         "receivers of its modules; correct the module, or connect them in AppConfig.ready()"

@@ -62,8 +62,12 @@ def test_worker_imports_the_urlconf(run_project, urls):
 
 def test_hook_in_the_urlconf_does_not_run_in_a_worker(run_project):
     output, log = run_project("broker.on_worker_start(lambda: parent_process() and 1 / 0)")
-    assert output == "True 1"
-    assert "import_in_workers=True" in log
+    assert output == "False 1"
+    assert "registers a hook without import_in_workers=True" in log
+
+
+def test_urlconf_can_register_a_hook_for_workers(run_project):
+    assert run_project("broker.on_worker_stop(dict, import_in_workers=True)") == ("True 1", "")
 
 
 def test_worker_skips_a_urlconf_that_the_application_has_not_imported(run_project):
