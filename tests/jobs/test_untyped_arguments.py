@@ -62,13 +62,8 @@ def received(annotation, value):
         ("Mapping[int, Any]", {1: (2,)}, {1: [2]}),
         (list[tuple], [(1, (2,))], [(1, [2])]),
         (tuple[set[int], Any], ({1}, (2,)), ({1}, [2])),
-        (Pair, Pair(1, (2,)), Pair(1, [2])),
         (tuple[Pair, Any], ((1, 2), ()), (Pair(1, 2), [])),
         (list[tuple[int, int]] | str, [(1, 2)], [(1, 2)]),
-        *[
-            (cls, cls(size=(1, 2), extra=(lazystr("a"),)), cls(size=(1, 2), extra=["a"]))
-            for cls in (Record, Struct, Model)
-        ],
     ],
 )
 def test_only_untyped_parts_are_converted(annotation, value, expected):
@@ -87,6 +82,7 @@ def test_only_untyped_parts_are_converted(annotation, value, expected):
         (Any, Pair(1, (2,))),
         (Any, Record((1, 2), ())),
         (Any, {(1, 2): 3}),
+        *[(cls, cls(size=(1, 2), extra=(3,))) for cls in (Record, Struct, Model)],
         (Any, lazy(lambda: 1, int)()),
         (int, lazystr("1")),
         (tuple[int, int], {"a": ()}),

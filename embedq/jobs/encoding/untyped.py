@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import copy
-from typing import Any, get_origin
-
-import msgspec
+from typing import get_origin
 
 from embedq.support.imports import imported_module
 from embedq.support.roundtrip import (
@@ -21,10 +18,12 @@ def normalize(value: object, annotation: object) -> object:
     """Replace Django's lazy strings with `str`, and tuples without a tuple annotation with lists.
 
     Containers are copied, and `value` itself is returned if there is nothing to replace.
-    Subclasses of tuple are not replaced, because a list would lack their field names.
+    Records such as dataclasses and named tuples are typed, so they are not changed.
     """
     if _is_lazy_string(value):
         return str(value)
+    if type(value) is not tuple and not isinstance(value, dict | list):
+        return value
     if type(value) is tuple and not _allows_tuple(annotation):
         value = list(value)
     elif isinstance(value, dict) and any(map(_is_lazy_string, value)):
@@ -55,21 +54,11 @@ def _allows_tuple(annotation: object) -> bool:
     return any(isinstance(each, type) and issubclass(each, tuple) for each in classes)
 
 
-def _copy_with(value: Any, items: dict[str, object], changes: dict[str, object]) -> object:  # noqa: ANN401
+def _copy_with(value: object, items: dict[str, object], changes: dict[str, object]) -> object:
     """Return a copy of `value` in which some of its `children` are replaced."""
     contents = (items | changes).values()
     if isinstance(value, dict):
         return dict(zip(value, contents, strict=True))
     if isinstance(value, list):
         return list(contents)
-    if isinstance(value, tuple):
-        return getattr(value, "_make", tuple)(contents)
-    fields = {step.removeprefix("."): item for step, item in changes.items()}
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.replace(value, **fields)
-    if hasattr(value, "model_copy"):
-        return value.model_copy(update=fields)
-    record = copy.copy(value)
-    for name, item in fields.items():
-        object.__setattr__(record, name, item)  # the dataclass may be frozen
-    return record
+    return tuple(contents)
