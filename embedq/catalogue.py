@@ -481,6 +481,7 @@ FIELDS: Final[Mapping[str, str]] = {
     "host": "process id of the host",
     "path": "database path, or the watched folder or file",
     "epoch": "number of times a host has opened the database",
+    "interrupted": "number of deliveries that the exit of the previous host has interrupted",
     "listener": "listener URL",
     "protocol": "protocol name",
     "peer": "network client address",
