@@ -42,8 +42,7 @@ def load(spark: SparkSession, day: date) -> int:
 @broker.job
 def backfill(days: list[date]) -> int:
     """Load all partitions and return the number of rows. The wait occupies no worker."""
-    # The worker supplies `spark`, but type checkers expect it from the caller.
-    calls = [load.call(day) for day in days]  # type: ignore[call-arg, arg-type]
+    calls = [load.call(day) for day in days]
     return sum(gather("days", calls, timeout="6h"))
 
 
