@@ -44,7 +44,9 @@ with Broker(sys.argv[1], role="host") as broker:
     print("ready", flush=True)
     sys.stdin.read()
 """
-GUIDE = {each.info: each.text for each in blocks((ROOT / "docs/http-api.md").read_text("utf-8"))}
+BLOCKS = list(blocks((ROOT / "docs/http-api.md").read_text("utf-8")))
+#: The first example in each language.
+GUIDE = {each.info: each.text for each in reversed(BLOCKS)}
 
 
 @contextmanager
