@@ -9,19 +9,24 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
 from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
-from typing import Any, Final, Literal, Union
+from typing import TYPE_CHECKING, Any, Final, Literal, Union
 
 import msgspec
 
 from embedq.errors import InvalidPayload, invalid_value
 from embedq.jobs.encoding import marked_json
 from embedq.jobs.encoding.annotations import resolve
-from embedq.jobs.encoding.untyped import normalize
 from embedq.payload import JSON, decode, encode, unsupported_type
 from embedq.support.imports import imported_module
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.pydantic_dump import without_marks
 from embedq.support.roundtrip import MaskedSecretError, children, strip_metadata, union_members
 from embedq.workers.signature import inspect_signature
+
+if TYPE_CHECKING:
+    from embedq.jobs.encoding import untyped
+else:
+    untyped = lazy_module("embedq.jobs.encoding.untyped", globals())
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -79,7 +84,7 @@ class ValueCodec:
             self.encode(value, "an argument")
             return value
         try:
-            return normalize(value, self._annotation)
+            return untyped.normalize(value, self._annotation)
         except (RecursionError, ValueError):  # `encode` reports an invalid value
             return value
 
