@@ -357,6 +357,13 @@ def test_detects_first_deliveries_out_of_order(priority, result):
     assert violations(OPENED, before, busy, wrong, Closed()) == result
 
 
+@pytest.mark.parametrize(("attempt", "result"), [(2, set()), (1, {"P9"})])
+def test_only_a_message_that_a_killed_host_had_claimed_may_be_overtaken(attempt, result):
+    puts = [put(1, 7, 8, queue="line"), Result(1, (7, 8))]
+    starts = [start(8, 1, run=1, **LINE), *done(1), start(7, 2, attempt, run=2, **LINE), *done(2)]
+    assert violations(OPENED, puts, AGAIN, starts, Closed()) == result
+
+
 def test_put_confirmed_after_a_claim_may_be_overtaken():
     before = [put(3, 6, queue="line"), Result(3, (6,))]
     puts = [put(1, 7, queue="line"), put(2, 8, queue="line"), Result(2, (8,))]

@@ -317,6 +317,8 @@ class LineChecker:
         self.state = JournalState()
         self.violations: list[Violation] = []
         self._keys: dict[tuple[str, str, str], list[Delivered]] = {}
+        # By seq and group: the violations that hold if no earlier host had claimed the message.
+        self._overtaken: dict[tuple[int, str], list[Violation]] = defaultdict(list)
 
     def feed(self, line: Line) -> None:
         record = line.record
@@ -343,6 +345,8 @@ class LineChecker:
         yield from self._attempt(line, start, message, track)
         # A host crash can hide the first attempt from the journal.
         is_first = start.attempt == 1 and not track.deliveries
+        if is_first:
+            yield from self._overtaken.pop((start.seq, start.group), ())
         if message.queue in self.rules.ordered and is_first and not start.origin:
             yield from self._order(line, start, message)
 
@@ -469,7 +473,12 @@ class LineChecker:
             if other.put.ttl_ms or self.state.may_be_removed(other, seq):
                 continue
             what = f"was delivered before message {other.put.tag}, which came first"
-            yield Violation("P9", start.tag, what, (*other.lines, line))
+            violation = Violation("P9", start.tag, what, (*other.lines, line))
+            if other.called.number > self.state.opened.number:
+                yield violation
+            else:
+                # A message that a killed host had claimed can wait for another crash suspect.
+                self._overtaken[seq, start.group].append(violation)
 
     def _was_seen(self, seq: int, group: str) -> bool:
         track = self.state.tracks.get((seq, group))
