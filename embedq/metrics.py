@@ -386,9 +386,10 @@ def _jobs(backend: Backend) -> list[Metric]:
         attempts.add_metric([name], total.succeeded + total.failed)
         failures.add_metric([name], total.failed)
         stats = recent.get(name)
-        for quantile, value in (("0.5", stats.p50_s), ("0.95", stats.p95_s)) if stats else ():
-            if value is not None:
-                durations.add_sample(durations.name, {**labels, "quantile": quantile}, value)
+        if stats:
+            for quantile, value in (("0.5", stats.p50_s), ("0.95", stats.p95_s)):
+                if value is not None:
+                    durations.add_sample(durations.name, {**labels, "quantile": quantile}, value)
         durations.add_sample(f"{durations.name}_count", labels, total.succeeded)
         durations.add_sample(f"{durations.name}_sum", labels, total.total_us / 1e6)
     return [attempts, failures, durations] if attempts.samples else []

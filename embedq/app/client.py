@@ -278,7 +278,9 @@ class Client:
     def fail_pulled(self, error: Exception) -> None:
         """See `Host.fail_pulled`. Only `close` waits for the host, and for a limited time."""
         backend = self.backend
-        for queue in () if self._shared else list(backend.queues.values()):
+        if self._shared:
+            return
+        for queue in list(backend.queues.values()):
             for group in queue.groups:
                 if pairs := crash_settlements(group.leases.copy().values(), error, backend.limits):
                     backend.fetch(group, pairs, 0)

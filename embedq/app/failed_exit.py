@@ -59,7 +59,7 @@ def crash_settlements(
     limit. A crashed message is retried alone, which the others need only if they have failed
     before, or have just one attempt left.
     """
-    pulled = [lease for lease in leases if getattr(lease, "is_pulled", False)]
+    pulled = [lease for lease in leases if lease.is_pulled]
     if not pulled:
         return []
     info = ErrorInfo.from_exception(error, limit=limits.error_bytes)

@@ -34,16 +34,20 @@ class Join:
         self._targets = targets
         self._has_checked = False
         runner = holder.runner
+        self._began = _monotonic()
+        self._pools = []
+        self._watches = []
+        if not runner:
+            return
         self._pools = [
             pool
-            for pool in (runner.pools if runner else ())
+            for pool in runner.pools
             if targets is None or any(queue == pool.spec.queue for queue, _ in targets)
         ]
-        self._began = _monotonic()
         # `Broker.join` names groups, and waits for all folders. `Queue.join` names its queue.
         self._watches = [
             watch
-            for watch in (list(holder.folder_watches.values()) if runner else ())
+            for watch in list(holder.folder_watches.values())
             if all(group or queue == watch.queue for queue, group in targets or ())
         ]
 

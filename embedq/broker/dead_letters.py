@@ -574,7 +574,9 @@ def _computed_key_header(queue: QueueState, body: bytes) -> str | None:
     """Return the header with the limit key, if workers can compute that from this call."""
     scopes = (None, (JOB_HEADER, job_name(body)))
     for group in list(queue.groups):
-        for limit in () if group.index.limiter is None else group.index.limiter.limits:
+        if group.index.limiter is None:
+            continue
+        for limit in group.index.limiter.limits:
             if limit.computed_key and limit.scope in scopes:
                 return limit.key_header
     return None

@@ -36,7 +36,9 @@ class DeclaredLimits:
         self._groups_of: dict[_Client, set[GroupState]] = {}
         self._unsaved: set[GroupState] = set()
         stored = dict(store.query(lambda db: db.execute(sql.META_ATTEMPTS).fetchall()))
-        for group in groups if stored else ():
+        if not stored:
+            return
+        for group in groups:
             if (encoded := stored.get(f"{sql.ATTEMPTS}{group.id}")) is not None:
                 _restore(group, encoded)
 

@@ -741,13 +741,14 @@ class Engine:
         """
         # The handler of a recovered lease may be running, so its attempt must stay counted.
         recovered = () if self.recovered_leases is None else self.recovered_leases.counters
-        for group in self.groups() if release else ():
-            held = [
-                lease
-                for lease in group.leases.values()
-                if lease not in keep and lease.counter not in recovered
-            ]
-            yield ReleaseTask(self, group, held)
+        if release:
+            for group in self.groups():
+                held = [
+                    lease
+                    for lease in group.leases.values()
+                    if lease not in keep and lease.counter not in recovered
+                ]
+                yield ReleaseTask(self, group, held)
         yield SaveCounts(self, exact=self.counts_exact, close_session=True)
 
     def __enter__(self) -> Self:

@@ -92,7 +92,9 @@ def _restore_dead_letters(engine: Core, group: GroupState) -> Batches:
     dropped = Rejected(Reason.DROPPED, detail, by="host")
     others = [each.id for each in group.queue.groups if each is not group]
     find = partial(ranges.withheld, groups=others, limit=PURGE_BATCH)
-    for low, high in group.queue.spans(group.floor) if others else ():
+    if not others:
+        return
+    for low, high in group.queue.spans(group.floor):
         after = low
         while seqs := engine.store.query(partial(find, after=after, upto=high)):
             tasks = [SettleByIdTask(engine, group, seq, dropped) for seq in seqs]

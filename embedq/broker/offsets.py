@@ -153,7 +153,9 @@ def expire_read_messages(engine: Core) -> Batches:
         # An offset group has no history, so its `retired` field holds the last seq scanned.
         read = min(group.floor for group in queue.groups)
         upto = engine.store.put_before(queue.id, offset_group.retired, read, cutoff)
-        for after, until in seq_ranges(engine, queue, offset_group.retired, upto) if upto else ():
+        if not upto:
+            continue
+        for after, until in seq_ranges(engine, queue, offset_group.retired, upto):
             if queue.policy.retain_ms != retain:
                 break
             yield RemoveSettledTask(queue, PruneScanned(queue.id, after, until, cutoff))

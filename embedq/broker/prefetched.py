@@ -172,9 +172,14 @@ class Prefetched:
         self._refresh(leases)
         self._commit(outcomes_of(leases))
 
+    def _active_queues(self, only: QueueState | None) -> set[QueueState]:
+        if only is None:
+            return self._active.copy()
+        return self._active & {only}
+
     def _leases(self, queue: QueueState | None) -> list[Lease]:
         leases: list[Lease] = []
-        for each in self._active.copy() if queue is None else self._active & {queue}:
+        for each in self._active_queues(queue):
             with self._writer.entry, self._writer.lock:
                 self._writer.settle()
                 held = (lease for group in each.groups for lease in group.leases.values())

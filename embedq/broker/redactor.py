@@ -108,8 +108,10 @@ class Redactor:
         """
         extended = copy.copy(self)
         positions = extended._positions = dict(self._positions)  # noqa: SLF001
+        if not self._names:
+            return extended
         with suppress(UnsupportedOption):  # a host of an older version stores none
-            for job, parameters in source.job_signatures().items() if self._names else ():
+            for job, parameters in source.job_signatures().items():
                 for _, text in position_rules(job, parameters, self._names):
                     positions[job] = [*positions.get(job, ()), parse_position(text)[1]]
         return extended

@@ -282,9 +282,12 @@ def delaying_leases(engine: Core, group: GroupState, seq: int) -> list[Lease]:
 
 def delays_others(engine: Core, lease: Lease) -> bool:
     """Return whether the isolation makes other messages wait for a lease."""
+    groups: Iterable[GroupState] = [lease.group]
+    if lease.is_suspect:
+        groups = engine.groups()
     return any(
         lease in delaying_leases(engine, group, min(group.index.suspects, default=0))
-        for group in (engine.groups() if lease.is_suspect else [lease.group])
+        for group in groups
     )
 
 
@@ -329,7 +332,8 @@ def _delaying(engine: Core, leases: Iterable[Lease], exempt: Container[Lease]) -
     """Return the valid leases that have not yet delayed other messages for too long."""
     now, found = engine.monotonic(), []
     for lease in (each for each in leases if each.is_held and each not in exempt):
-        lease.delays_until = getattr(lease, "delays_until", now + MAX_DELAY_S)
+        if lease.delays_until is None:
+            lease.delays_until = now + MAX_DELAY_S
         if now < lease.delays_until:
             found.append(lease)
         elif lease.delays_until:

@@ -114,7 +114,9 @@ class Channel:
         """
         preferred, *others = self.ciphers
         yield Packet(Kind.OPEN, client, cipher=preferred)
-        for version in () if is_first else others:
+        if is_first:
+            return
+        for version in others:
             yield Packet(Kind.OPEN, client, data=preferred, cipher=version)
 
 

@@ -346,7 +346,9 @@ class JobHandle(Serializable, Generic[R]):
 
     def _check_loop(self, record: JobRecord) -> None:
         runner = self._broker.holder.runner
-        for pool in runner.pools if runner else ():
+        if not runner:
+            return
+        for pool in runner.pools:
             if pool.spec.queue == record.queue and pool.uses_current_loop():
                 route = pool.spec.router and pool.spec.router.route_of(record.name)
                 if route and not route.is_async:

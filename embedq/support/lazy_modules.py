@@ -117,7 +117,10 @@ def load_runtime_modules(*, can_host: bool = True) -> None:
     """
     global _has_runtime_modules  # noqa: PLW0603
     load_lazy_modules()
-    for name in JOB_MODULES + HOST_MODULES if can_host else JOB_MODULES:
+    names = list(JOB_MODULES)
+    if can_host:
+        names += HOST_MODULES
+    for name in names:
         if imported_module(name) is None:
             # The platform may lack the module, or the interpreter may be exiting. The first use
             # of the module, if there is one, reports that.

@@ -130,10 +130,11 @@ class JobApi:
             raise Problem(405, f"this route accepts only {method} requests", Allow=method)
         if method == "POST" and self._policy.read_only:
             raise Problem(403, "this server is read-only, and accepts only GET requests")
-        for name in request.query_params if request.scope["query_string"] else ():
-            if (handler, name) not in {("status", "wait"), ("signal", "replace")}:
-                detail = "a query can have only wait for a status, or replace for a signal"
-                raise Problem(400, f"{detail}; send other options in the body", name)
+        if request.scope["query_string"]:
+            for name in request.query_params:
+                if (handler, name) not in {("status", "wait"), ("signal", "replace")}:
+                    detail = "a query can have only wait for a status, or replace for a signal"
+                    raise Problem(400, f"{detail}; send other options in the body", name)
         return await getattr(self, handler)(request, *match.groups())
 
     async def describe(self, request: Request) -> Document:

@@ -290,7 +290,9 @@ def _as_list(value: Any) -> list[Any]:  # noqa: ANN401
 
 
 def _host_patterns(hosts: Iterable[str]) -> list[str]:
-    patterns = [str(each).lower() for each in ([hosts] if isinstance(hosts, str) else hosts)]
+    if isinstance(hosts, str):
+        hosts = [hosts]
+    patterns = [str(each).lower() for each in hosts]
     for pattern in patterns:
         if not re.fullmatch(r"\*|(\*\.)?[a-z0-9_-][a-z0-9._-]*", pattern) and not _is_ip(pattern):
             raise InvalidOption(

@@ -117,10 +117,14 @@ class AttemptLog:
                     self._write(attempt.retried(outcome, invocation, logging.INFO), None)
         if not logged and invocation.leases:
             with suppress(Exception):
-                for delivery in invocation.deliveries if self.wants_all() else ():
-                    if isinstance(delivery.disposition, Suspended):
-                        self._log_job(delivery.lease, delivery.disposition, seconds)
+                if self.wants_all():
+                    self._log_suspended(invocation, seconds)
                 self._log_ignored(invocation, exception, seconds)
+
+    def _log_suspended(self, invocation: Invocation, seconds: float) -> None:
+        for delivery in invocation.deliveries:
+            if isinstance(delivery.disposition, Suspended):
+                self._log_job(delivery.lease, delivery.disposition, seconds)
 
     def _explain_interruption(
         self,

@@ -60,11 +60,11 @@ def restore_group(backend: Backend, spec: ConsumerSpec, lost: KnownGroup) -> Gro
     # Unlike `backend.declare`, this leaves the cached settings for a retry or another consumer.
     found = admin.declare(spec.queue, {})
     is_new_queue = found.id != lost.queue_id
-    changes = {
-        name: getattr(lost.policy, name)
-        for name in (QueuePolicy.__struct_fields__ if is_new_queue else ())
-        if getattr(found.policy, name) == getattr(default, name) != getattr(lost.policy, name)
-    }
+    changes = {}
+    if is_new_queue:
+        for name in QueuePolicy.__struct_fields__:
+            if getattr(found.policy, name) == getattr(default, name) != getattr(lost.policy, name):
+                changes[name] = getattr(lost.policy, name)
     queue = backend.declare(spec.queue, changes)
     group: GroupHandle = backend.group(queue, spec.group, "beginning" if is_new_queue else "auto")
     backend.set_max_attempts(group, *spec.attempt_limits())

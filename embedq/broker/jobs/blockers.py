@@ -116,11 +116,12 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         queue = engine.queues.get(record.queue)
-        for group in queue.groups if queue else ():
-            if group.name == JOB_GROUP:
-                view = _view_of(
-                    engine, group, record.seq, message.ordering_key if message else None
-                )
+        if queue:
+            for group in queue.groups:
+                if group.name == JOB_GROUP:
+                    view = _view_of(
+                        engine, group, record.seq, message.ordering_key if message else None
+                    )
     reasons = _reasons(engine.reader, record, view)
     if engine.store.stopped is not None:
         reasons.append(Blocker("store_stopped"))

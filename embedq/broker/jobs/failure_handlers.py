@@ -104,7 +104,9 @@ def enqueue_handlers(engine: Core, tx: Transaction, seqs: list[int]) -> None:
 def _handled_jobs(
     tx: Transaction, seqs: list[int], jobs: set[str], now: int
 ) -> Iterator[JobRecord]:
-    for seq, body in job_queries.failed_calls(tx.connection, seqs) if jobs else ():
+    if not jobs:
+        return
+    for seq, body in job_queries.failed_calls(tx.connection, seqs):
         is_handled = EVERY_JOB in jobs or job_name(body) in jobs
         if is_handled and (record := job_queries.get_job(tx.connection, seq, now)) is not None:
             yield record

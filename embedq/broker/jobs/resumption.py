@@ -31,7 +31,9 @@ def index_resumed(engine: Core) -> None:
     resumed, tracker.resumed = tracker.resumed, []
     for job in resumed:
         queue = engine.queues.get(job.queue)
-        for group in () if queue is None else queue.groups:
+        if queue is None:
+            continue
+        for group in queue.groups:
             if group.id == job.group:
                 entry = Entry(job.priority, job.attempt, job.crashes, job.key, job.max_attempts)
                 group.index.resume(job.due, job.seq, entry)

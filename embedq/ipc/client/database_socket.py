@@ -214,8 +214,9 @@ class DatabaseSocket:
                 self._notify(db, packet)
             self._open_at = now + _OPEN_INTERVAL_S
         while True:
-            for packet in () if self._host_key is None else self._link.packets():
-                self._notify(db, packet)
+            if self._host_key is not None:
+                for packet in self._link.packets():
+                    self._notify(db, packet)
             payloads = db.flush()
             self._process(payloads)
             if not payloads:

@@ -39,7 +39,9 @@ class Reporter:
 
     def settled(self, leases: Iterable[Lease]) -> None:
         """Discard the acks of deliveries whose settlement has been committed."""
-        for lease in leases if self._acks else ():
+        if not self._acks:
+            return
+        for lease in leases:
             self._acks.pop(lease, None)
 
     def _pop_acks(self) -> list[protocol.WireDisposition]:

@@ -124,7 +124,9 @@ class PendingReleases:
             callback()
 
     def _finish(self, claim: PendingRequest | None) -> None:
-        for callback in () if claim is None else self._claims.pop(claim, ()):
+        if claim is None:
+            return
+        for callback in self._claims.pop(claim, ()):
             callback()
 
 

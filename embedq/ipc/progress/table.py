@@ -309,14 +309,18 @@ def saved_results(path: str | Path, words: Iterable[int]) -> dict[int, AckWithRe
 
 def read_outcomes(path: str, leases: Sequence[Lease]) -> list[tuple[Lease, Disposition]]:
     """Implement `ProgressSource.outcomes`. If the table is unreadable, all count as running."""
+    if not leases:
+        return []
     try:
-        words = read_slots(path) if leases else ()
+        words = read_slots(path)
     except OSError:
+        return []
+    if not words:
         return []
     slots = {word: slot for slot, word in enumerate(words) if word}
     outcomes: dict[int, Disposition] = {}
     ended: dict[int, int] = {}
-    for lease in leases if words else ():
+    for lease in leases:
         counter = lease.counter
         slot = slots.get(counter | RESULT_BITS)
         if slot is not None:

@@ -174,8 +174,12 @@ class CallCodec:
         codecs = {}
         for name, keys in bound.arguments.items():
             codec = self._parameter_codec(self.signature.parameters[name])
-            for key in keys if isinstance(keys, tuple | dict) else (keys,):
-                codecs[key] = (codec, f"argument {name!r} of job {self._name!r}")
+            what = f"argument {name!r} of job {self._name!r}"
+            if isinstance(keys, tuple | dict):  # *args or **kwargs
+                for key in keys:
+                    codecs[key] = (codec, what)
+            else:
+                codecs[keys] = (codec, what)
         keys_in_order: list[int | str] = [*range(count), *keywords]
         decoders = [each for key in keys_in_order if (each := codecs[key][0].plain_decoder)]
         return _Plan(codecs, set(), decoders if len(decoders) == len(keys_in_order) else None)
@@ -235,8 +239,10 @@ class CallCodec:
 
         Only parameters without a JSON type are candidates, such as a database session.
         """
+        if self._view.is_complete:
+            return range(0)
         count = 0
-        for each in () if self._view.is_complete else self.signature.parameters.values():
+        for each in self.signature.parameters.values():
             if each.kind not in POSITIONAL or self._parameter_codec(each).is_typed:
                 break
             count += 1

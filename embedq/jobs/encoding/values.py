@@ -104,10 +104,12 @@ class ValueCodec:
         """Encode the return value of a job, or of a step's `function`, and check its size."""
         if (cls := type(value)) in self.scalars and cls is not str:  # `encode`, inlined
             return _encode(value)
+        is_exact = self.is_typed
         try:  # if an exact encoding succeeds, the annotation asks for every conversion
-            data = self.encode(value, what, exact=(is_exact := self.is_typed))
+            data = self.encode(value, what, exact=is_exact)
         except InvalidPayload:
-            data = self.encode(value, what, exact=(is_exact := False))
+            is_exact = False
+            data = self.encode(value, what, exact=False)
         try:
             if not is_exact and (change := _find_change(value, self.decode(data, what))):
                 _warn(what, function, value, change, self._problem)
@@ -369,10 +371,18 @@ def type_codec(hint: object) -> ValueCodec:
     return codec
 
 
-_SIMPLE_CODECS: Final[dict[object, ValueCodec]] = {Any: UNTYPED} | {
-    annotation: ValueCodec(cls)
-    for cls in (NoneType, bool, int, float, str)
-    for annotation in ((None, "None") if cls is NoneType else (cls, cls.__name__))
+_SIMPLE_CODECS: Final[dict[object, ValueCodec]] = {
+    Any: UNTYPED,
+    None: ValueCodec(NoneType),
+    "None": ValueCodec(NoneType),
+    bool: ValueCodec(bool),
+    "bool": ValueCodec(bool),
+    int: ValueCodec(int),
+    "int": ValueCodec(int),
+    float: ValueCodec(float),
+    "float": ValueCodec(float),
+    str: ValueCodec(str),
+    "str": ValueCodec(str),
 }
 _SIMPLE_ANNOTATIONS: Final = frozenset(map(type, _SIMPLE_CODECS))
 

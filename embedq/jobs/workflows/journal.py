@@ -332,7 +332,9 @@ class Journal:
 
     def discard_nested_errors(self, step: RunningStep) -> None:
         """Forget the errors inside a step that has ended, because its own outcome is replayed."""
-        for entry in [each for each in self.unsaved if step in each[1]] if step.has_nested else ():
+        if not step.has_nested:
+            return
+        for entry in [each for each in self.unsaved if step in each[1]]:
             self.unsaved.remove(entry)
 
     def save_caught_errors(self) -> None:

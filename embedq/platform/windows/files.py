@@ -100,7 +100,10 @@ def name_problem(path: str, /) -> str | None:
     parsed = Path(path)
     if parsed.drive.startswith("\\\\.\\"):
         return "it refers to a device"
-    for name in parsed.parts[1:] if parsed.anchor else parsed.parts:
+    names = parsed.parts
+    if parsed.anchor:
+        names = names[1:]
+    for name in names:
         if forbidden := re.search(_FORBIDDEN, name):
             return f"Windows does not allow {forbidden[0]!r} in a name"
         if device := re.match(_DEVICE, name):

@@ -147,7 +147,9 @@ class Job:
     def interrupt(self) -> None:
         """Cancel the running jobs and begin to stop the streaming queries."""
         self.context.cancelJobsWithTag(self.labels.tag)
-        for query in self.session.streams.active if self._query_runs else ():
+        if not self._query_runs:
+            return
+        for query in self.session.streams.active:
             if query.runId in self._query_runs and query.runId not in self._stoppers:
                 # stop() blocks until the current batch ends, which must not delay other jobs.
                 stopper = threading.Thread(

@@ -163,11 +163,12 @@ class Subscription:
         while owners and request.after < end:
             part = self._scanner.read(request, ())
             lists = (part.numbers[name].split(b"\n") for name in ("position", *columns))
-            for seq, put_at, due in zip(*lists, strict=True) if part.rows else ():
-                if can_wait and max(now_ms, int(due or 0)) - int(put_at) <= limit:
-                    end = int(seq) - 1
-                    break
-                passed += 1
+            if part.rows:
+                for seq, put_at, due in zip(*lists, strict=True):
+                    if can_wait and max(now_ms, int(due or 0)) - int(put_at) <= limit:
+                        end = int(seq) - 1
+                        break
+                    passed += 1
             request = request.remaining_after(part)
         if passed:
             _log.warning(

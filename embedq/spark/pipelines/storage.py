@@ -236,9 +236,9 @@ class LocalDirectory(ManagedDirectory):
 
     def _read_text(self) -> str:
         path = Path(self.path)
-        return "".join(
-            file.read_text("utf-8") for file in ([path] if path.is_file() else self._files())
-        )
+        if path.is_file():
+            return path.read_text("utf-8")
+        return "".join(file.read_text("utf-8") for file in self._files())
 
     def _write_text(self, text: str) -> None:
         path = Path(self.path)

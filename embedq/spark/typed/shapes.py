@@ -198,11 +198,14 @@ def _with_bounds(shape: Shape, sources: Iterable[object]) -> Shape:
     """Add the numeric or length constraints of msgspec types or pydantic metadata."""
     if shape.unchecked or shape.format or shape.fields:
         return shape
-    numeric = isinstance(shape.type, t.NumericType)
+    if isinstance(shape.type, t.NumericType):
+        names = ["gt", "ge", "lt", "le"]
+    else:
+        names = ["min_length", "max_length"]
     bounds = [
         (name, float(bound) if isinstance(bound, int) and abs(bound) >= 1 << 63 else bound)
         for source in sources
-        for name in (("gt", "ge", "lt", "le") if numeric else ("min_length", "max_length"))
+        for name in names
         if isinstance(bound := getattr(source, name, None), int | float | Decimal)
     ]
     return replace(shape, bounds=tuple(bounds))

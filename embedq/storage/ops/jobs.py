@@ -343,7 +343,10 @@ def record_redrive(db: Connection, old: int, new: int, now: int, *, resume: bool
     if is_job:
         db.execute("UPDATE outbox_key SET seq=? WHERE seq=?", (new, old))
         origin = journal.get_state(db, old).origin or old
-        for table in DETAIL_TABLES if resume else ("job_key", "job_log"):
+        tables: tuple[str, ...] = ("job_key", "job_log")
+        if resume:
+            tables = DETAIL_TABLES
+        for table in tables:
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
         set_state(db, new, "origin", origin)
         db.execute("UPDATE schedule SET last_seq=? WHERE last_seq=?", (new, old))

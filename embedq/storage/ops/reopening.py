@@ -58,7 +58,9 @@ def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) ->
 
 def repeat_steps(db: Connection, seq: int, names: Collection[str]) -> None:
     """Delete the results of the finished steps among `names`, so that they run again."""
-    for name in reopening.finished_steps(db, seq) if names else ():
+    if not names:
+        return
+    for name in reopening.finished_steps(db, seq):
         if name in names:
             values = {"seq": seq, "name": name}
             db.execute(_KEEP_TURN, values)

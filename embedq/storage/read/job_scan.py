@@ -138,14 +138,15 @@ def scan(
         low = max(after, scanner.window_start(high, rows))
         if not limit:
             result.count += scanner.count(low, high)
-        for row in scanner.rows(low, high, limit - result.count) if limit else ():
-            record = scanner.record(row)
-            result.records.append(record)
-            result.count += 1
-            size += len(msgspec.msgpack.encode(record))
-            if result.count == limit or size > _RESULT_BYTES:
-                result.before = record.seq
-                return result
+        else:
+            for row in scanner.rows(low, high, limit - result.count):
+                record = scanner.record(row)
+                result.records.append(record)
+                result.count += 1
+                size += len(msgspec.msgpack.encode(record))
+                if result.count == limit or size > _RESULT_BYTES:
+                    result.before = record.seq
+                    return result
         if low == after or SystemClock.monotonic() >= deadline:
             result.before = low + 1 if low else None
             return result

@@ -379,7 +379,10 @@ def get_job(db: Connection, seq: int, now: int) -> JobRecord | None:
     while (stored := db.execute(find, (seq,)).fetchone()) and (stored[0] or 0) > seq:
         seq = stored[0]
     values = {"seq": seq, "now": now, "size": _UNLIMITED}
-    for source in (FINISHED,) if stored else (PENDING, FAILED):
+    sources: tuple[str, ...] = (PENDING, FAILED)
+    if stored:
+        sources = (FINISHED,)
+    for source in sources:
         row = db.execute(f"{source} AND m.seq=:seq", values).fetchone()
         if row is not None:
             (has_details,) = db.execute(_HAS_DETAILS, {"seq": seq}).fetchone()
@@ -468,7 +471,10 @@ def list_jobs(
     values = {"now": now, "size": LISTED_BYTES, **filters}
     newest = (before or _UNLIMITED) - 1
     rows: list[Any] = []
-    for source in _SOURCES if state is None else (_SOURCE_BY_STATE.get(state, PENDING),):
+    sources: tuple[str, ...] = _SOURCES
+    if state is not None:
+        sources = (_SOURCE_BY_STATE.get(state, PENDING),)
+    for source in sources:
         seqs = None
         if source not in (FINISHED, _CANCELLED):
             seqs = few_failed_jobs(db) if source is FAILED else candidates
@@ -516,11 +522,13 @@ def job_spans(
 ) -> list[ranges.Range]:
     """Return the ranges that contain the unfinished jobs of one queue or of all queues."""
     query = "SELECT id,name FROM queue WHERE is_job AND name=coalesce(?,name)"
-    return ranges.merged(
-        span
-        for id_, name in db.execute(query, (queue,)).fetchall()
-        for span in (live(name) if live else ranges.stored_spans(db, id_))
-    )
+    spans: list[ranges.Range] = []
+    for id_, name in db.execute(query, (queue,)).fetchall():
+        if live:
+            spans += live(name)
+        else:
+            spans += ranges.stored_spans(db, id_)
+    return ranges.merged(spans)
 
 
 def few_failed_jobs(db: Connection) -> list[int] | None:

@@ -321,7 +321,9 @@ def _read_intact(image: Image, shapes: dict[str, Shape], add: Callable[[Row], No
         connection.text_factory = decode_text
         stored = schema.definitions(connection)
         for table, shape in shapes.items():
-            for values in connection.execute(f"SELECT * FROM {table}") if table in stored else ():
+            if table not in stored:
+                continue
+            for values in connection.execute(f"SELECT * FROM {table}"):
                 fitted = shape.fit(list(values))
                 if fitted is not None:
                     add(Row(table, fitted))

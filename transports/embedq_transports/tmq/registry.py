@@ -55,8 +55,9 @@ class Registry:
         for entry in changed:
             self._declare(entry)
         for channel in self.channels.values():
-            for queue in channel.queues.values() if channel.members else ():
-                queue.update_subscription()  # Retries after an error.
+            if channel.members:
+                for queue in channel.queues.values():
+                    queue.update_subscription()  # Retries after an error.
 
     def _declare(self, entry: Entry) -> None:
         channel = self.ensure_channel(entry.channel)

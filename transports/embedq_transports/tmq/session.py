@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -663,10 +663,12 @@ class FrameHandler:
         if callback is not None:
             ids = (frame.message_id, frame.target)  # The target can also be the producer.
             # The receiver of a Redirect frame need not be a member of the request's channel.
-            is_redirected = self._registry.config.redirect and request is None
-            for each in (
-                self._registry.channels.values() if is_redirected else self._session.joined
-            ):
+            channels: Iterable[Channel]
+            if self._registry.config.redirect and request is None:
+                channels = self._registry.channels.values()
+            else:
+                channels = self._session.joined
+            for each in channels:
                 request = request or pending.get(channel_key(each.name), *ids)
             if request is not None:
                 frame = replace(frame, message_id=request.message_id)

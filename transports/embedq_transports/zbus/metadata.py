@@ -62,7 +62,10 @@ class ZbusMetadata(MetadataLog[Entry]):
         if entry.removed and seq not in obsolete:
             # Only a queue needs a tombstone, because a removed queue stays in the broker.
             channels = self._current[entry.queue]
-            for name in list(channels) if entry.channel is None else [entry.channel]:
+            names: list[object] = [entry.channel]
+            if entry.channel is None:
+                names = list(channels)
+            for name in names:
                 if name is not None and channels[name][0] <= seq:
                     obsolete.append(channels.pop(name)[0])
         return obsolete

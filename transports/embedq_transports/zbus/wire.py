@@ -304,7 +304,9 @@ def _check_header(value: object, depth: int) -> None:
     if isinstance(value, dict | list):
         if not depth:
             raise InvalidMessage(f"a header value is nested more than {_MAX_DEPTH} levels deep")
-        for each in value.values() if isinstance(value, dict) else value:
+        if isinstance(value, dict):
+            value = value.values()
+        for each in value:
             _check_header(each, depth - 1)
     elif type(value) is int and not _MIN_INT <= value <= _MAX_INT:
         raise InvalidMessage("an integer in a header must fit in 64 bits")

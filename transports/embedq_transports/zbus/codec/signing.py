@@ -132,7 +132,10 @@ def _selections(
             yield {"headers": {"apiKey": key}}
         return
     base = {"apiKey": key, "signFields": fields}
-    for named in (fields,) if fields else (fields, _DEFAULT_FIELDS):
+    field_lists = [fields]
+    if not fields:
+        field_lists.append(_DEFAULT_FIELDS)
+    for named in field_lists:
         names = [word.strip() for word in named.split(",") if word.strip()]
         if not names and not constant:
             continue
