@@ -19,7 +19,7 @@ from embedq.payload import JSON
 from embedq.policy import Duration
 
 if TYPE_CHECKING:
-    from embedq.app.outbox.interface import DeclaredOutboxes
+    from embedq.app.outbox.registry import Outboxes
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.jobs.host import Batches
 
@@ -103,9 +103,9 @@ class BatchProducer:
 
     def _outbox_drafts(
         self, batches: Batches, timeout: Duration | None
-    ) -> tuple[DeclaredOutboxes, dict[str, list[Draft]]]:
+    ) -> tuple[Outboxes, dict[str, list[Draft]]]:
         timeout_seconds(timeout)  # only validated, because an outbox never waits for space
-        outboxes = cast("DeclaredOutboxes", self._holder.outboxes)
+        outboxes = cast("Outboxes", self._holder.outboxes)
         now, limits = outboxes.now_ms(), self._holder.limits
         drafts = {name: _make_drafts(*batch, now, 0, limits) for name, batch in batches.items()}
         return outboxes, drafts

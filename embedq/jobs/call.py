@@ -2,62 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 
-from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
-from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.limits import Limits
-from embedq.message import Draft
 from embedq.propagation import Captured, with_headers
+
+if TYPE_CHECKING:
+    from embedq.jobs.job import AnyJob
+    from embedq.jobs.registry import Jobs
+else:
+    AnyJob = object  # `get_type_hints` needs the name at run time
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
 _job, _body, _options, _context = map(attrgetter, ("job", "body", "options", "context"))
-
-
-class Producer(Protocol):
-    """The part of `Jobs` that stores calls."""
-
-    def put(
-        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
-    ) -> JobHandle[Any]:
-        """Store an encoded call."""
-
-    async def aput(
-        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
-    ) -> JobHandle[Any]:
-        """Async variant of `put`."""
-
-    def child_drafts(
-        self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
-    ) -> list[Draft]:
-        """Return a draft without a body for each set of options, for a gather on `backend`."""
-
-    def capture_context(self) -> Captured:
-        """Return the current values of the propagated variables, for a `JobCall`."""
-
-    def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> Any:  # noqa: ANN401
-        """Declare a failure handler for a job, and return the handler's job."""
-
-
-class CalledJob(Protocol):
-    """The part of `Job` that a call needs."""
-
-    name: str
-    queue: str
-    producer: Producer
-    transaction: object
-
-    @property
-    def result_codec(self) -> ValueCodec:
-        """The codec for the stored result."""
 
 
 class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
@@ -73,7 +38,7 @@ class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
         context: The header name and the value of each propagated variable that was set.
     """
 
-    job: CalledJob
+    job: AnyJob
     body: bytes
     options: Mapping[str, Any]
     context: Captured = ()
@@ -100,7 +65,7 @@ def put_options(call: JobCall[Any]) -> Mapping[str, Any]:
 class CallBatch:
     """The calls of one `enqueue_many`, checked and grouped by queue."""
 
-    def __init__(self, calls: Iterable[JobCall[Any]], producer: object, limits: Limits) -> None:
+    def __init__(self, calls: Iterable[JobCall[Any]], producer: Jobs, limits: Limits) -> None:
         if not isinstance(calls, Iterable):
             raise _not_a_call(calls)
         found = list(islice(calls, limits.batch_messages + 1))

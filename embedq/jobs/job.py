@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import (
+    TYPE_CHECKING,
     Any,
     Final,
     Generic,
@@ -25,7 +26,7 @@ import msgspec
 from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER, LIMIT_KEY_EXAMPLE, parse_limits
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, invalid_value, short_repr
-from embedq.jobs.call import JobCall, Producer
+from embedq.jobs.call import JobCall
 from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
@@ -39,6 +40,11 @@ from embedq.support.log_levels import parse_log_level
 from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.workers.options import parse_timeout
 from embedq.workers.signature import inspect_signature, is_async
+
+if TYPE_CHECKING:
+    from embedq.jobs.registry import Jobs
+else:
+    Jobs = object  # `get_type_hints` needs the name at run time
 
 P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.
@@ -128,7 +134,7 @@ class Job(Generic[P, C, R]):
     __name__: str
     __qualname__: str
 
-    def __init__(self, producer: Producer, function: Callable[P, C], options: JobOptions) -> None:
+    def __init__(self, producer: Jobs, function: Callable[P, C], options: JobOptions) -> None:
         _check_function(function)
         check_known("broker.job", options, JobOptions)
         functools.update_wrapper(self, function)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from embedq import tracing
 from embedq.app.backend import BackendHolder
 from embedq.app.outbox import transactions
 from embedq.app.outbox.context import Context
-from embedq.app.outbox.interface import CurrentTransaction, Drafts
 from embedq.app.outbox.lookups import Lookup
 from embedq.app.outbox.outbox import Outbox
 from embedq.app.outbox.relay import Relays
@@ -25,7 +24,7 @@ from embedq.broker.backend import Backend
 from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.calls import job_name
 from embedq.errors import JobNotFound, OutboxNotAttached
-from embedq.message import Receipt
+from embedq.message import Draft, Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import JobRecord
 from embedq.support.fork import on_fork
@@ -33,6 +32,19 @@ from embedq.workers.services import ServiceFactory
 
 T = TypeVar("T")
 _log = logging.getLogger("embedq.outbox")
+
+#: The messages of one call, by queue name.
+Drafts = Mapping[str, list[Draft]]
+
+
+class CurrentTransaction(Protocol):
+    """Finds the transaction of a framework in which calls do not name their transaction."""
+
+    def get(self) -> object:
+        """Return the caller's connection if it is in a transaction, otherwise None."""
+
+    async def aget(self) -> object:
+        """Async variant of `get`."""
 
 
 class Outboxes(ServiceFactory):

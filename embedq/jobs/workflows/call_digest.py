@@ -12,13 +12,16 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.support.pydantic_dump import without_marks
+
+if TYPE_CHECKING:
+    from embedq.jobs.job import AnyJob
 
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.
@@ -91,7 +94,7 @@ def _sorted_json(data: bytes) -> bytes:
 
 
 def calls_differ(
-    stored: str, current: str, bodies: Sequence[bytes], jobs: Mapping[str, Any]
+    stored: str, current: str, bodies: Sequence[bytes], jobs: Mapping[str, AnyJob]
 ) -> bool:
     """Return whether the calls `bodies` of `jobs` differ from those with another digest."""
     if not _digests_differ(stored, current, bodies, jobs):
@@ -101,7 +104,7 @@ def calls_differ(
 
 
 def _digests_differ(
-    stored: str, current: str, bodies: Iterable[bytes], jobs: Mapping[str, Any]
+    stored: str, current: str, bodies: Iterable[bytes], jobs: Mapping[str, AnyJob]
 ) -> bool:
     try:
         old, new = (msgspec.json.decode(each, type=_Digest) for each in (stored, current))
@@ -122,7 +125,7 @@ def _digests_differ(
     return False
 
 
-def _code(job: Any) -> object:  # noqa: ANN401
+def _code(job: AnyJob) -> object:
     function = inspect.unwrap(job.function)
     return getattr(function, "__code__", function)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -18,7 +18,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.jobs.attempt import call_store
-from embedq.jobs.call import JobCall, Producer, put_options
+from embedq.jobs.call import JobCall, put_options
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
@@ -26,6 +26,9 @@ from embedq.jobs.unique_keys import is_debounced
 from embedq.jobs.workflows.mismatches import function_name
 from embedq.jobs.workflows.waits import Waits
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
+
+if TYPE_CHECKING:
+    from embedq.jobs.registry import Jobs
 
 
 def checked_calls(waits: Waits, calls: object, function: str) -> list[JobCall[Any]]:
@@ -73,7 +76,7 @@ def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Child
     """Return the calls in the form in which the host stores them."""
     backend = waits.delivery.backend
     indexes: dict[object, int] = {}
-    by_queue: dict[tuple[Producer, str], list[JobCall[Any]]] = {}
+    by_queue: dict[tuple[Jobs, str], list[JobCall[Any]]] = {}
     keys = [(id(call.job), id(call.options), call.context) for call in calls]
     for call in dict(zip(keys, calls, strict=True)).values():
         by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
