@@ -83,28 +83,50 @@ def group_statuses(
     record: browse.MessageRecord, groups: list[GroupRow], now_ms: int
 ) -> list[GroupStatus]:
     """Return the state of a message in each group, or one unnamed state if there is no group."""
-    statuses = []
-    for group in groups or [GroupRow(0, record.row.queue, "", 0, 0)]:
-        rows = [each for each in record.deliveries if each.group == group.id]
-        attempts = [
-            _attempt(each, record.sessions) for each in rows if each.attempt & ATTEMPT_MASK
-        ]
-        final = next((each.outcome for each in rows if (each.outcome or 0) >= FINAL), None)
-        due = None
-        if final is not None and final != EXCLUDED:
-            state = Outcome(final).name.lower()
-        elif final is not None or record.row.seq <= group.floor:
-            state = "settled"
-        elif attempts and attempts[-1].ended_ms is None:
-            state = "running"
-        elif rows and rows[-1].due == SUSPENDED:
-            state = "suspended"
+    if not groups:
+        groups = [GroupRow(0, record.row.queue, "", 0, 0)]
+    return [_group_status(record, group, now_ms) for group in groups]
+
+
+def _group_status(record: browse.MessageRecord, group: GroupRow, now_ms: int) -> GroupStatus:
+    rows = [each for each in record.deliveries if each.group == group.id]
+    attempts = [_attempt(each, record.sessions) for each in rows if each.attempt & ATTEMPT_MASK]
+    final = _final_outcome(rows)
+    due = None
+    if final is not None and final != EXCLUDED:
+        state = Outcome(final).name.lower()
+    elif final is not None or record.row.seq <= group.floor:
+        state = "settled"
+    elif attempts and attempts[-1].ended_ms is None:
+        state = "running"
+    elif rows and rows[-1].due == SUSPENDED:
+        state = "suspended"
+    else:
+        due = _future_due(record, rows, now_ms)
+        if rows and rows[-1].attempt:
+            state = "retrying"
+        elif due:
+            state = "delayed"
         else:
-            due = rows[-1].due if rows else record.row.due
-            due = due if due is not None and due > now_ms else None
-            state = "retrying" if rows and rows[-1].attempt else "delayed" if due else "ready"
-        statuses.append(GroupStatus(group.name, state, due, attempts))
-    return statuses
+            state = "ready"
+    return GroupStatus(group.name, state, due, attempts)
+
+
+def _final_outcome(rows: list[DeliveryRow]) -> int | None:
+    for row in rows:
+        if row.outcome is not None and row.outcome >= FINAL:
+            return row.outcome
+    return None
+
+
+def _future_due(record: browse.MessageRecord, rows: list[DeliveryRow], now_ms: int) -> int | None:
+    """Return when the next delivery is due, or None if it is due already."""
+    due = record.row.due
+    if rows:
+        due = rows[-1].due
+    if due is None or due <= now_ms:
+        return None
+    return due
 
 
 def _attempt(row: DeliveryRow, sessions: dict[int, str]) -> AttemptRecord:

@@ -6,7 +6,7 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, invalid_value, short_repr
@@ -56,19 +56,35 @@ def parse_url(url: str) -> Endpoint:
     if parts.fragment or parts.username is not None or parts.password is not None:
         raise _invalid_url(url, "credentials and '#' are not allowed")
     options = _parse_query(url, parts.query)
-    is_unix = scheme.endswith(_UNIX)
-    path = unquote(parts.path) if is_unix else options.pop("unix", None)
-    if not is_unix and path is not None and (parts.netloc or port is not None):
-        raise _invalid_url(url, "expected either a host or a Unix socket path, got both")
-    if is_unix and parts.netloc:
+    path: str | None
+    if scheme.endswith(_UNIX):
+        path = _unix_socket_path(url, parts)
+    else:
+        path = options.pop("unix", None)
+        _check_host_url(url, parts, path)
+    host = parts.hostname or _DEFAULT_HOST
+    _check_bindable(url, host, path)
+    return Endpoint(scheme.removesuffix(_UNIX), host, port, path, options)
+
+
+def _unix_socket_path(url: str, parts: SplitResult) -> str:
+    """Return the path of a URL whose scheme selects a Unix socket."""
+    path = unquote(parts.path)
+    if parts.netloc:
         raise _invalid_url(url, "expected three slashes before a Unix socket path", _UNIX_EXAMPLE)
-    if path == "" or (is_unix and path == "/"):
+    if path in ("", "/"):
         raise _invalid_url(url, "the Unix socket path is missing", _UNIX_EXAMPLE)
-    if not is_unix and parts.path not in ("", "/"):
+    return path
+
+
+def _check_host_url(url: str, parts: SplitResult, unix_option: str | None) -> None:
+    """Check a URL with a plain scheme, in which the option `unix` can replace the host."""
+    if unix_option is not None and parts.netloc:
+        raise _invalid_url(url, "expected either a host or a Unix socket path, got both")
+    if unix_option == "":
+        raise _invalid_url(url, "the Unix socket path is missing", _UNIX_EXAMPLE)
+    if parts.path not in ("", "/"):
         raise _invalid_url(url, f"unexpected path {parts.path!r}")
-    _check_bindable(url, parts.hostname or _DEFAULT_HOST, path)
-    name = scheme.removesuffix(_UNIX)
-    return Endpoint(name, parts.hostname or _DEFAULT_HOST, port, path, options)
 
 
 def _check_supported(url: str) -> None:

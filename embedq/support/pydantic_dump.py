@@ -355,26 +355,40 @@ def _lost(node: Schema, config: Schema, options: Mapping[str, bool]) -> dict[str
     The name is empty if no particular field is affected.
     """
     if node["type"] not in _RECORDS:
-        # No field describes the schema of a root model, or a definition such as a type alias.
-        is_fieldless = node.get("root_model") or ("ref" in node and node["type"] != "model")
-        loses_json = is_fieldless and "round_trip" not in options and _has_json(node)
-        return {"": _Loss.OTHER} if loses_json else {}
+        return _lost_without_field(node, options)
     ignores_extra = config.get("extra_fields_behavior", "ignore") == "ignore"
     lost: dict[str, _Loss] = {}
     if node.get("computed_fields") and not ignores_extra and "round_trip" not in options:
         lost[""] = _Loss.OTHER
-    fields, keys = _fields(node), _output_keys(node, config, options)
+    fields = _fields(node)
+    keys = _output_keys(node, config, options)
     for name, key in keys.items():
         field = fields[name]
         found = [each for each in _input_keys(name, field, config) if each in keys.values()]
         if found[:1] == [key]:
             if "round_trip" not in options and _has_json(field):
-                lost[name] = _Loss.JSON if _is_optional(field["schema"]) else _Loss.OTHER
+                lost[name] = _json_loss(field)
         elif found or not ignores_extra or not _has_fixed_default(field["schema"]):
             lost[name] = _Loss.OTHER
         elif not _is_constant(field["schema"]):
             lost[name] = _Loss.KEY
     return lost
+
+
+def _lost_without_field(node: Schema, options: Mapping[str, bool]) -> dict[str, _Loss]:
+    # No field describes the schema of a root model, or a definition such as a type alias.
+    is_definition = "ref" in node and node["type"] != "model"
+    if not node.get("root_model") and not is_definition:
+        return {}
+    if "round_trip" not in options and _has_json(node):
+        return {"": _Loss.OTHER}
+    return {}
+
+
+def _json_loss(field: Schema) -> _Loss:
+    if _is_optional(field["schema"]):
+        return _Loss.JSON
+    return _Loss.OTHER
 
 
 def _fields(node: Schema) -> Mapping[str, Schema]:

@@ -197,18 +197,13 @@ class Monitor:
     def alerts(self, snapshot: Snapshot, queue: QueueStats) -> list[Alert]:
         """Return a queue's problems, most severe first, or else one neutral or healthy status."""
         history = self.history(queue.name)
-        alerts = []
-        groups = [g.name for g in queue.groups if self.lacks_consumer(snapshot, queue.name, g)]
-        if not queue.paused and (groups or (queue.length and not queue.groups)):
-            where = f" in group {', '.join(groups)}" if len(queue.groups) > 1 else ""
-            database = self._source.location.full_name
-            text = f"Messages are waiting{where}, but no consumer is running on {database}."
-            alerts.append(Alert("danger", "No consumer", text))
+        alerts = self._consumer_alerts(snapshot, queue)
         alerts += _worker_alerts(snapshot, queue.name)
         if queue.max_length is not None and queue.length >= queue.max_length:
             text = f"The queue has reached its max_length of {queue.max_length:,}."
             alerts.append(Alert("danger", "Full", text))
-        if failing := [group for group in queue.groups if group.failing]:
+        failing = [group for group in queue.groups if group.failing]
+        if failing:
             alerts.append(Alert("danger", "Failing", _failure_text(queue, failing)))
         elif rate(history, "failed") > rate(history, "acked"):
             alerts.append(Alert("danger", "Failing", "Most recent attempts have failed."))
@@ -218,11 +213,28 @@ class Monitor:
         if _is_growing(history):
             text = "Messages are arriving faster than they are processed."
             alerts.append(Alert("warning", "Growing", text))
-        if snapshot.unresponsive and not alerts:
+        if alerts:
+            return sorted(alerts, key=lambda each: each.level != "danger")
+        if snapshot.unresponsive:
             return [Alert("neutral", "Unknown")]
-        busy = queue.length or rate(history, "acked")
-        alerts.sort(key=lambda each: each.level != "danger")
-        return alerts or [Alert("ok", "Active") if busy else Alert("neutral", "Idle")]
+        if queue.length or rate(history, "acked"):
+            return [Alert("ok", "Active")]
+        return [Alert("neutral", "Idle")]
+
+    def _consumer_alerts(self, snapshot: Snapshot, queue: QueueStats) -> list[Alert]:
+        """Return an alert if messages are waiting and no consumer is running."""
+        groups = [g.name for g in queue.groups if self.lacks_consumer(snapshot, queue.name, g)]
+        if queue.paused:
+            return []
+        awaits_first_group = queue.length and not queue.groups
+        if not groups and not awaits_first_group:
+            return []
+        where = ""
+        if len(queue.groups) > 1:
+            where = f" in group {', '.join(groups)}"
+        database = self._source.location.full_name
+        text = f"Messages are waiting{where}, but no consumer is running on {database}."
+        return [Alert("danger", "No consumer", text)]
 
 
 def rate(history: Sequence[Sample], counter: str) -> float:

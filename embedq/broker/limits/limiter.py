@@ -112,7 +112,7 @@ class Limiter:
         message of the same prefetch, so that the order is that of single claims.
         """
         self._begin(now)
-        group, index = self._group, self._index
+        index = self._index
         order: list[int] = []
         self.needs_refill = index.needs_refill(limit, now)
         if self.needs_refill is not None:
@@ -120,13 +120,14 @@ class Limiter:
         self._scanned_rank = self._rank_before_index()
         suspect = self._allowed_suspect()
         wanted = limit
-        if suspect is not None or group.isolated:
-            wanted = limit_claim(self._engine, group, suspect[0] if suspect else None, limit)
-        if suspect is not None and wanted:
-            order.append(suspect[0])
-            index.remove_suspect(suspect[0])
-            self._charge(*suspect, now)
-        while len(order) < wanted and (found := self._find(limit, now)) is not None:
+        if suspect is not None:
+            wanted = self._take_suspect(suspect, order, limit, now)
+        elif self._group.isolated:
+            wanted = limit_claim(self._engine, self._group, None, limit)
+        while len(order) < wanted:
+            found = self._find(limit, now)
+            if found is None:
+                break
             rank, scope, key = found
             if scope.is_unlimited:
                 order += self._take_unlimited(scope, wanted - len(order), rank)
@@ -144,6 +145,18 @@ class Limiter:
         taken = [(seq, index.entries.pop(seq)) for seq in order]
         fresh = [seq for seq, entry in taken if entry is FRESH]
         return fresh, [pair for pair in taken if pair[1] is not FRESH], order
+
+    def _take_suspect(
+        self, suspect: tuple[int, Scope, str], order: list[int], limit: int, now: int
+    ) -> int:
+        """Add a crash suspect to `order` unless it must wait, and return the claim's new limit."""
+        seq, scope, key = suspect
+        wanted = limit_claim(self._engine, self._group, seq, limit)
+        if wanted:
+            order.append(seq)
+            self._index.remove_suspect(seq)
+            self._charge(seq, scope, key, now)
+        return wanted
 
     def _rank_before_index(self) -> int:
         """Return a rank that precedes the messages in the index, which needs no refill.

@@ -43,7 +43,7 @@ from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
 from embedq.jobs.logs.records import JobLogRecord, displayed_records
-from embedq.jobs.status import ChildCounts, SignalStatus, WaitStatus, job_status
+from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, WaitStatus, job_status
 from embedq.support.humanize import elapsed
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.printable import escape_controls, log_text
@@ -157,7 +157,8 @@ def show(common: GlobalOptions, job_id: str) -> None:
 
     In all job commands, ID can also be the short id that the dashboard displays.
     """
-    view, job_id = database.open_reader(common), full_id(common, job_id)
+    view = database.open_reader(common)
+    job_id = full_id(common, job_id)
     seq = job_seq(view.ids, job_id, view.outbox_job)
     redactor = database.output_redactor(common, view)
     stored = existing(find_job(view, seq), job_id)
@@ -186,13 +187,12 @@ def show(common: GlobalOptions, job_id: str) -> None:
         output.print_json(document)
         return
     arguments = format_arguments(record, signatures.get(record.name, ()))
-    is_timeout = any(
-        wait.deadline == status.run_at and wait.kind not in {"sleep", "retry"}
-        for wait in status.waits
-    )
+    children = ABSENT
+    if status.children is not None:
+        children = _children(status.children)
     pairs = [
         ("id", status.id),
-        ("job", status.name if status.expired else f"{status.name}({arguments})"),
+        ("job", _call_text(status, arguments)),
         ("queue", status.queue),
         ("state", status.state),
         ("why", why or ABSENT),
@@ -200,11 +200,11 @@ def show(common: GlobalOptions, job_id: str) -> None:
         *[("warning", each) for each in timeline.warnings],
         *[("waiting for", _wait(each)) for each in status.waits],
         ("parent", status.parent_id or ABSENT),
-        ("children", ABSENT if status.children is None else _children(status.children)),
+        ("children", children),
         ("attempts", str(status.attempts)),
         ("worker", history.worker or ABSENT),
         ("enqueued", timestamp(record.enqueued)),
-        ("times out" if is_timeout else "due", timestamp(record.due)),
+        (_due_label(status), timestamp(record.due)),
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
@@ -215,6 +215,26 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("reason", status.reason or ABSENT),
     ]
     output.echo(fields([pair for pair in pairs if pair[1] != ABSENT]))
+    _print_sections(status, timeline, logs)
+
+
+def _call_text(status: JobStatus, arguments: str) -> str:
+    if status.expired:
+        return status.name
+    return f"{status.name}({arguments})"
+
+
+def _due_label(status: JobStatus) -> str:
+    for wait in status.waits:
+        if wait.deadline == status.run_at and wait.kind not in {"sleep", "retry"}:
+            return "times out"
+    return "due"
+
+
+def _print_sections(
+    status: JobStatus, timeline: timelines.Timeline, logs: list[JobLogRecord]
+) -> None:
+    """Print a job's timeline, its log, how to list its children, and its latest error."""
     if timeline.entries:
         output.echo(f"\n{_timeline_table(timeline)}")
     if logs:
@@ -223,7 +243,9 @@ def show(common: GlobalOptions, job_id: str) -> None:
         output.note(
             f"list the children with `embedq jobs list --parent {status.id}`", as_json=False
         )
-    error = status.error or (status.failures[-1].error if status.failures else None)
+    error = status.error
+    if error is None and status.failures:
+        error = status.failures[-1].error
     if error is not None:
         text = f"\n{error.traceback.rstrip()}\n{error.type}: {error.message}"
         output.echo("\n".join(map(escape_controls, text.split("\n"))))

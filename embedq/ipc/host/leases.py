@@ -53,16 +53,21 @@ def deliver(
     wire_leases: list[WireLease] = []
     size = 64
     undelivered: list[Lease] = []
-    now, limit = engine.monotonic(), engine.limits.batch_bytes
-    can_receive = session.is_connected and not (
-        session.is_backpressured or session.is_unresponsive
-    )
-    deadline, remaining_ms, reported = 0.0, 0, session.reported
-    group_attempts = leases[0].group.max_attempts if leases else 0
+    now = engine.monotonic()
+    limit = engine.limits.batch_bytes
+    if not session.is_connected or session.is_backpressured or session.is_unresponsive:
+        size += _withhold(engine, leases)
+        return [], size, list(leases)
+    if not leases:
+        return [], size, []
+    deadline = 0.0
+    remaining_ms = 0
+    reported = session.reported
+    group_attempts = leases[0].group.max_attempts
     for lease in leases:
         message = lease.message
         size += len(message.body) + len(message.headers or b"") + _ENVELOPE
-        if not can_receive or (wire_leases and size > limit):
+        if wire_leases and size > limit:
             engine.stop_auto_renew(lease)  # so that it expires if the release fails
             undelivered.append(lease)
             continue
@@ -72,7 +77,9 @@ def deliver(
         if message.headers and default_attempts(message.headers) is not None:
             # Only the host knows whether the application has set a limit.
             message = message._replace(max_attempts=lease.max_attempts)
-        max_attempts = group_attempts if message.max_attempts is None else message.max_attempts
+        max_attempts = message.max_attempts
+        if max_attempts is None:
+            max_attempts = group_attempts
         if lease.prefetched_by is None and lease.group.job_attempts:
             max_attempts = lease.max_attempts  # only a consumer knows the limits of its jobs
         suspect = lease.entry is not None and lease.is_suspect
@@ -81,7 +88,8 @@ def deliver(
             slot = held.slot
             permitted = len(wire_leases) < (request.permits or 0) and reported.grant(held)
         else:
-            slot, permitted = session.add(lease, for_listener=request.outside), False
+            slot = session.add(lease, for_listener=request.outside)
+            permitted = False
         wire_leases.append(
             WireLease(
                 lease.counter,
@@ -95,6 +103,15 @@ def deliver(
                 permitted,
             )
         )
-    if wire_leases:
-        session.heard_at = 0.0  # any of their handlers may block the client
+    session.heard_at = 0.0  # the handler of any delivered message may block the client
     return wire_leases, size, undelivered
+
+
+def _withhold(engine: Engine, leases: Sequence[Lease]) -> int:
+    """Stop renewing leases that the client cannot receive, and return their estimated size."""
+    size = 0
+    for lease in leases:
+        message = lease.message
+        size += len(message.body) + len(message.headers or b"") + _ENVELOPE
+        engine.stop_auto_renew(lease)  # so that it expires if the release fails
+    return size

@@ -51,40 +51,56 @@ def recover_progress(
     this host ever consumes from those queues. `redact` is applied to crash reports. Errors are
     logged, or raised if `strict` is true.
     """
-    store = engine.store
     if engine.path == ":memory:":
         return
     try:
-        folders = runtime_dir.progress_dirs(engine.path)
-        results: dict[int, AckWithResult] = {}
-        times: dict[int, Times] = {}
-        progress = {}
-        tokens = runtime_dir.previous_sessions(engine.path)
-        sessions = store.find_sessions(tokens) if tokens else {}
-        if engine.recovered_leases is not None and not store.is_local:
-            # A client does not update its table while the host is on another machine.
-            remote = engine.recovered_leases.awaited
-            sessions = {token: id_ for token, id_ in sessions.items() if id_ not in remote}
-        hosts = {id_ for token, id_ in sessions.items() if token.startswith(HOST_TOKEN_PREFIX)}
-        for token, session in sessions.items():
-            path = runtime_dir.progress_path(folders, token)
-            if not is_alive(path) and (words := read_slots(path)):
-                progress[session] = decode_words(words)
-                results |= saved_results(path, words)
-                times |= read_times(path)
-        if times:
-            _store_starts(engine, times)
-        rows = left_open(engine) if progress or not store.clean else []
-        if progress:
-            tracked = [row for row in rows if row.session in progress]
-            engine.writer.run(_RecoverProgress(engine, tracked, progress, results, times, hosts))
-        if rows:
-            _record_interruptions(engine, rows, progress, hosts, redact)
+        _recover_sessions(engine, redact)
     except (OSError, EmbedqError) as error:
         if strict:
             raise
         # The IPC server and maintenance try again.
         _log.warning("cannot recover the open deliveries of %s: %s", engine.path, error)
+
+
+def _recover_sessions(engine: Engine, redact: Redact | None) -> None:
+    folders = runtime_dir.progress_dirs(engine.path)
+    sessions = _previous_sessions(engine)
+    hosts = {id_ for token, id_ in sessions.items() if token.startswith(HOST_TOKEN_PREFIX)}
+    results: dict[int, AckWithResult] = {}
+    times: dict[int, Times] = {}
+    progress = {}
+    for token, session in sessions.items():
+        path = runtime_dir.progress_path(folders, token)
+        if is_alive(path):
+            continue
+        words = read_slots(path)
+        if words:
+            progress[session] = decode_words(words)
+            results |= saved_results(path, words)
+            times |= read_times(path)
+    if times:
+        _store_starts(engine, times)
+    if not progress and engine.store.clean:
+        return
+    rows = left_open(engine)
+    if progress:
+        tracked = [row for row in rows if row.session in progress]
+        engine.writer.run(_RecoverProgress(engine, tracked, progress, results, times, hosts))
+    if rows:
+        _record_interruptions(engine, rows, progress, hosts, redact)
+
+
+def _previous_sessions(engine: Engine) -> dict[bytes, int]:
+    """Return the ids of the earlier sessions whose progress tables are up to date, by token."""
+    tokens = runtime_dir.previous_sessions(engine.path)
+    if not tokens:
+        return {}
+    sessions = engine.store.find_sessions(tokens)
+    if engine.recovered_leases is None or engine.store.is_local:
+        return sessions
+    # A client does not update its table while the host is on another machine.
+    remote = engine.recovered_leases.awaited
+    return {token: id_ for token, id_ in sessions.items() if id_ not in remote}
 
 
 def _store_starts(engine: Engine, times: Mapping[int, Times]) -> None:

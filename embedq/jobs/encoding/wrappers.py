@@ -54,32 +54,53 @@ def caller_view(function: Callable[..., object]) -> CallerView:
 
 def _apply_wrapper(wrapper: Any, inner: CallerView) -> CallerView:  # noqa: ANN401
     definition = _definition(wrapper)
-    changes = None if definition is None else _changes(wrapper, definition)
-    if definition is None or changes is None or (changes.supplied and not inner.is_complete):
+    if definition is None:
         return inner._replace(is_complete=False)
-    parameters = [
-        each
-        for index, each in enumerate(inner.parameters)
-        if each.kind not in POSITIONAL or index not in changes.supplied
-    ]
+    changes = _changes(wrapper, definition)
+    if changes is None:
+        return inner._replace(is_complete=False)
+    if changes.supplied and not inner.is_complete:
+        return inner
     keywords = dict(changes.keywords)
-    parameters = [  # the wrapper passes these itself
-        each.replace(default=None)
-        if each.name in keywords and each.default is each.empty
-        else each
-        for each in parameters
-    ]
+    parameters = _remaining_parameters(inner.parameters, changes.supplied, keywords)
     for index, name in changes.consumed:
         own = _own_parameter(wrapper, definition, index, name)
-        targets = [each for each in inner.parameters if keywords.get(each.name) == name]
-        targets += [each for each in inner.parameters[index : index + 1] if each.name in keywords]
-        if targets:  # the wrapper passes it on as a keyword
-            own = own.replace(annotation=targets[0].annotation)
-            parameters = [each for each in parameters if each.name != targets[0].name]
+        target = _keyword_target(inner.parameters, keywords, index, name)
+        if target is not None:
+            own = own.replace(annotation=target.annotation)
+            parameters = [each for each in parameters if each.name != target.name]
         if any(each.name == name for each in parameters):
             own = own.replace(name=f"{name}_{len(parameters)}")
-        parameters.insert(min(index, sum(each.kind in POSITIONAL for each in parameters)), own)
+        positional_count = sum(each.kind in POSITIONAL for each in parameters)
+        parameters.insert(min(index, positional_count), own)
     return inner._replace(parameters=parameters)
+
+
+def _remaining_parameters(
+    inner: list[Parameter], supplied: frozenset[int], keywords: dict[str, str]
+) -> list[Parameter]:
+    """Remove the parameters that a wrapper passes by position, and make its keywords optional."""
+    remaining = []
+    for index, parameter in enumerate(inner):
+        if parameter.kind in POSITIONAL and index in supplied:
+            continue
+        if parameter.name in keywords and parameter.default is parameter.empty:
+            remaining.append(parameter.replace(default=None))
+        else:
+            remaining.append(parameter)
+    return remaining
+
+
+def _keyword_target(
+    inner: list[Parameter], keywords: dict[str, str], index: int, name: str
+) -> Parameter | None:
+    """Return the parameter to which a wrapper passes its positional argument as a keyword."""
+    for parameter in inner:
+        if keywords.get(parameter.name) == name:
+            return parameter
+    if index < len(inner) and inner[index].name in keywords:
+        return inner[index]
+    return None
 
 
 def _own_parameter(wrapper: Any, definition: _Definition, index: int, name: str) -> Parameter:  # noqa: ANN401
@@ -123,17 +144,15 @@ def _changes_in(call: ast.Call, definition: _Definition) -> _Changes | None:
     named = [each.arg for each in (*parameters.posonlyargs, *parameters.args)]
     arguments = list(call.args)
     if parameters.vararg is not None:
-        last = arguments.pop() if arguments else None
+        last = None
+        if arguments:
+            last = arguments.pop()
         skipped = _skipped(last, parameters.vararg.arg, definition)
         if skipped is None:
             return None
         named += skipped
     passed = list(map(ast.unparse, arguments))
-    kept = [each for each in passed if each in named or each.startswith("*")]
-    if kept != [each for each in named if each in passed]:
-        return None
-    used = {getattr(node, "id", None) for each in arguments for node in ast.walk(each)}
-    if used & {each.arg for each in parameters.kwonlyargs}:
+    if not _keeps_order(passed, named) or _uses_keyword_only(arguments, definition):
         return None
     supplied = frozenset(index for index, each in enumerate(passed) if each not in named)
     consumed = tuple((index, each) for index, each in enumerate(named) if each not in passed)
@@ -142,7 +161,21 @@ def _changes_in(call: ast.Call, definition: _Definition) -> _Changes | None:
     if not consumed:
         return _Changes(supplied)
     keywords = tuple((each.arg, ast.unparse(each.value)) for each in call.keywords if each.arg)
-    return None if _adds_keywords(call, definition) else _Changes(supplied, consumed, keywords)
+    if _adds_keywords(call, definition):
+        return None
+    return _Changes(supplied, consumed, keywords)
+
+
+def _keeps_order(passed: list[str], named: list[str]) -> bool:
+    """Return whether a call passes the `named` parameters in order, and unpacks no sequence."""
+    kept = [each for each in passed if each in named or each.startswith("*")]
+    return kept == [each for each in named if each in passed]
+
+
+def _uses_keyword_only(arguments: list[ast.expr], definition: _Definition) -> bool:
+    """Return whether an argument refers to a keyword-only parameter of the wrapper."""
+    used = {getattr(node, "id", None) for each in arguments for node in ast.walk(each)}
+    return any(each.arg in used for each in definition.args.kwonlyargs)
 
 
 def _adds_keywords(call: ast.Call, definition: _Definition) -> bool:

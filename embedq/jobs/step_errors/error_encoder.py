@@ -182,7 +182,8 @@ class Encoder:
         self._count_outline(stored)
         self._outline += _ERROR_KEYS_BYTES
         self._seen[id(error)] = _Seen(error, stored, math.inf)
-        scope, start = _Scope(outer.depth + 1), self._written()
+        scope = _Scope(outer.depth + 1)
+        start = self._written()
         arguments = scope._replace(is_argument=True)
         omitted: dict[str, str] = {}
         self._add_text(error, stored, omitted)
@@ -190,10 +191,10 @@ class Encoder:
         # A value that is also an argument is encoded only once, and then needs its `repr`.
         args = BaseException.args.__get__(error)  # type: ignore[attr-defined]
         attributes = self._error_attributes(error)
-        shared = {k: v for k, v in attributes.items() if any(v is each for each in args)}
+        shared = _shared_with_args(attributes, args)
         fields = self._fields(shared, arguments, omitted)
-        if isinstance(error, AttributeError) and (owner := attributes.get("obj")) is not None:
-            fields["obj"] = self._part(partial(self._reference, owner))
+        if isinstance(error, AttributeError) and attributes.get("obj") is not None:
+            fields["obj"] = self._part(partial(self._reference, attributes["obj"]))
         others = {k: v for k, v in attributes.items() if k not in shared and k not in fields}
         fields |= self._fields(others, scope, omitted)
         stored["attributes"] = {name: fields[name] for name in attributes if name in fields}
@@ -212,7 +213,8 @@ class Encoder:
         if inherits(type(error), "pyspark.PySparkException"):
             stored["results"] = self._fields(spark_error_results(error), scope, {})
         stored["cause"] = self._field(error.__cause__, scope)
-        if (context := error.__context__) is not None:
+        context = error.__context__
+        if context is not None:
             stored["context"] = self._part(partial(self._value, context, scope, may_copy=False))
         if error.__suppress_context__:
             stored["suppress_context"] = True
@@ -429,10 +431,12 @@ class Encoder:
 
     def _texts(self, value: object, scope: _Scope) -> dict[str, str]:
         texts = {}
-        for convert in (repr, str) if scope.is_argument else ():
-            with suppress(Exception):
-                if len(text := convert(value)) <= _COPY_BYTES and _printable(text) == text:
-                    texts[convert.__name__] = text
+        if scope.is_argument:
+            for convert in (repr, str):
+                with suppress(Exception):
+                    text = convert(value)
+                    if len(text) <= _COPY_BYTES and _printable(text) == text:
+                        texts[convert.__name__] = text
         self._count(len(msgspec.json.encode(texts)))
         return texts
 
@@ -440,6 +444,11 @@ class Encoder:
 def class_name(cls: type) -> tuple[str, str]:
     """Return the module and qualified name of a class."""
     return str(cls.__module__), cls.__qualname__
+
+
+def _shared_with_args(attributes: _Json, args: tuple[object, ...]) -> _Json:
+    """Return the attributes of an error whose values are also among its arguments."""
+    return {k: v for k, v in attributes.items() if any(v is each for each in args)}
 
 
 def _class_names(error: BaseException) -> list[tuple[str, str]]:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import partial
 from itertools import islice, product
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -115,6 +115,20 @@ def decode_error(data: bytes, reader: Reader) -> BaseException:
     except Exception as failure:  # noqa: BLE001  # the application's classes can raise anything
         reason = f"creating it raised {type(failure).__name__}; restore its earlier class"
     return reader.refuse(reason)
+
+
+class _ErrorParts(NamedTuple):
+    """The decoded parts from which an error is created."""
+
+    #: Returns an uninitialized instance of a class.
+    create: Callable[[type], BaseException]
+    args: tuple[object, ...]
+    attributes: _Json
+    text: object
+    #: Attributes that only a substitute class can provide.
+    overrides: _Json
+    #: Formatting methods, which are used only if the error needs a substitute class.
+    methods: _Json
 
 
 class _Decoder:
@@ -340,22 +354,26 @@ class _Decoder:
         return self._error(stored, path)
 
     def _build_error(
-        self, classes: list[Any], namespace: _Json, stored: _Json, path: str, error: object
+        self,
+        classes: list[Any],
+        namespace: _Json,
+        stored: _Json,
+        path: str,
+        error: BaseException | None,
     ) -> BaseException:
         """Return `error` or a new instance, or a substitute if its own class would differ."""
         fields = self._fields(stored["attributes"], stored, path)
         fields.pop("__str__", None)
         text = self._message(stored, f"str({path})")
-        listed = enumerate(stored["group_args" if "group_args" in stored else "args"])
+        if "group_args" in stored:
+            listed = enumerate(stored["group_args"])
+        else:
+            listed = enumerate(stored["args"])
         args = tuple(self._part(each, f"{path}.args[{index}]") for index, each in listed)
-        # C code may assume the type of a slot, so a placeholder is never put into one.
-        omitted = [name for name, each in fields.items() if type(each) is Omitted]
-        overrides = {name: fields[name] for name in omitted if is_slot(classes[0], name)}
-        attributes = {name: each for name, each in fields.items() if name not in overrides}
+        attributes, overrides = _split_omitted_slots(classes[0], fields)
         create: Callable[[Any], Any] = _new_error
-        start = stored["text"] if type(text) is Omitted else ""
-        methods: _Json = {"__str__": lambda _: f"{start}{text}"}
-        if "__notes__" in omitted:  # adding a note would read the others
+        methods: _Json = {"__str__": _str_method(stored, text)}
+        if type(fields.get("__notes__")) is Omitted:  # adding a note would read the others
             namespace["add_note"] = lambda *_: None
         for name, each in stored.get("results", {}).items():
             result = self._part(each, f"{path}.{name}()")
@@ -365,28 +383,47 @@ class _Decoder:
             listed = enumerate(stored["members"])
             members = [self._value(each, f"{path}.exceptions[{index}]") for index, each in listed]
             message = self._value(stored["args"][0], path)
-            args = args if "group_args" in stored else (message, members)
-            create = lambda cls: BaseExceptionGroup.__new__(cls, message, members)  # noqa: E731
+            if "group_args" not in stored:
+                args = (message, members)
+            create = partial(_new_error_group, message, members)
         elif "pydantic" in stored and hasattr(classes[0], "from_exception_data"):
-            if type(details := self._part(stored["pydantic"], f"{path}.errors()")) is Omitted:
+            details = self._part(stored["pydantic"], f"{path}.errors()")
+            if type(details) is Omitted:
                 overrides |= dict.fromkeys(("errors", "json", "error_count"), details)
                 details = [fields.get("title", ""), []]
             create = partial(_new_validation_error, classes[0], details, stored["text"])
             methods["__repr__"] = methods["__str__"]
-        found: Any = create(classes[0]) if error is None else error
-        overrides |= _initialize(found, args, attributes)
+        parts = _ErrorParts(create, args, attributes, text, overrides, methods)
+        error = self._instantiate(classes, namespace, parts, path, error)
+        if inherits(classes[0], "urllib.HTTPError") and "file" in fields:
+            _attach_file(error, fields["file"])
+        self._unlinked.append((error, stored, path))
+        return error
+
+    def _instantiate(
+        self,
+        classes: list[type],
+        namespace: _Json,
+        parts: _ErrorParts,
+        path: str,
+        error: BaseException | None,
+    ) -> BaseException:
+        """Initialize `error` or a new instance, and replace it if it needs a substitute class."""
+        if error is None:
+            error = parts.create(classes[0])
+        overrides = parts.overrides | _initialize(error, parts.args, parts.attributes)
+        text = parts.text
         if not classes[0].__flags__ & _ALLOWS_SUBCLASSES:  # as in pydantic 2.9
-            text = str(found) if self._is_released else text
-        elif _repr_reads_placeholder(found):
+            if self._is_released:
+                text = str(error)
+        elif _repr_reads_placeholder(error):
             rest = Refusal(self._reader, f"repr({path})", "needs a part that was not stored").text
             namespace["__repr__"] = lambda e: f"{type(e).__name__}({str(e)!r}, {rest()})"
-        if overrides or namespace or len(classes) > 1 or not _has_text(found, text):
-            found = create(_substitute(classes, overrides, namespace | methods))
-            _initialize(found, args, attributes)
-        if inherits(classes[0], "urllib.HTTPError") and "file" in fields:
-            _attach_file(found, fields["file"])
-        self._unlinked.append((found, stored, path))
-        return found  # type: ignore[no-any-return]
+        needs_members = overrides or namespace
+        if needs_members or len(classes) > 1 or not _has_text(error, text):
+            error = parts.create(_substitute(classes, overrides, namespace | parts.methods))
+            _initialize(error, parts.args, parts.attributes)
+        return error
 
     def _message(self, stored: _Json, path: str) -> object:
         if reason := stored.get("omitted", {}).get("__str__"):
@@ -439,6 +476,27 @@ class _Decoder:
         return bases, members | {"__class__": property(current_class)}
 
 
+def _split_omitted_slots(cls: type, fields: _Json) -> tuple[_Json, _Json]:
+    """Return the attributes to set on an instance, and the placeholders of omitted slots."""
+    attributes: _Json = {}
+    omitted_slots: _Json = {}
+    for name, value in fields.items():
+        # C code may assume the type of a slot, so a placeholder is never put into one.
+        if type(value) is Omitted and is_slot(cls, name):
+            omitted_slots[name] = value
+        else:
+            attributes[name] = value
+    return attributes, omitted_slots
+
+
+def _str_method(stored: _Json, text: object) -> Callable[[object], str]:
+    """Return a substitute's `__str__`, which also shows the stored start of an omitted message."""
+    start = ""
+    if type(text) is Omitted:
+        start = stored["text"]
+    return lambda _: f"{start}{text}"
+
+
 def _missing_attribute(error: object, name: str, refuse: Refusal) -> object:
     return object.__getattribute__(error, name) if name.startswith("__") else refuse(f".{name}")
 
@@ -449,6 +507,12 @@ def _new_error(cls: Any) -> Any:  # noqa: ANN401
         return builtin.__new__(cls)
     except TypeError:  # a class of an extension module
         return cls.__new__(cls)
+
+
+def _new_error_group(
+    message: str, members: list[BaseException], cls: type[BaseExceptionGroup[BaseException]]
+) -> BaseException:
+    return BaseExceptionGroup.__new__(cls, message, members)
 
 
 def _new_validation_error(base: Any, content: list[Any], text: str, cls: Any) -> Any:  # noqa: ANN401

@@ -42,6 +42,16 @@ def _shared_session(session: SparkSession) -> SharedSession:
     return _shared[-1]
 
 
+def _forget_unused_sessions() -> None:
+    """Keep only the running sessions that have a factory, or are the root of one that has."""
+    in_use = set()
+    for shared in _shared:
+        if shared.factories:
+            in_use.add(shared)
+            in_use.add(shared.root)
+    _shared[:] = [each for each in _shared if each in in_use and is_alive(each.session)]
+
+
 class FactoryCall(Scope):
     """One call of a factory, and the settings that it requests."""
 
@@ -52,22 +62,24 @@ class FactoryCall(Scope):
         super().__init__(None)
         #: Set if `getOrCreate()` has raised because the session could not be copied.
         self.copy_error: Exception | None = None
-        self._factory, self._is_isolated = factory, is_isolated
+        self._factory = factory
+        self._is_isolated = is_isolated
         self._record = FactoryRecord(factory)
         self._other_factories = [each for each in declared if each != factory]
         #: The latest result of `getOrCreate()`.
         self._received: SparkSession | None = None
         #: The settings of a session that the factory has started.
         self._initial: Mapping[str, str] = {}
-        in_use = {x for each in _shared if each.factories for x in (each, each.root)}
-        _shared[:] = [each for each in _shared if each in in_use and is_alive(each.session)]
+        _forget_unused_sessions()
         self._default = sessions.default_session()
         if self._default is not None:
             _shared_session(self._default)
         self._definitions = {each: each.definitions() for each in _shared}
         self._before = {each.session: state.read_settings(each.session) for each in _shared}
-        earlier = [record for each in _shared for record in each.factories]
-        self._existing = {*map(id, self._before), *(key for each in earlier for key in each.used)}
+        self._existing = {id(session) for session in self._before}
+        for shared in _shared:
+            for record in shared.factories:
+                self._existing.update(record.used)
         self._caches = [x for x in self._other_factories if isinstance(x, _CACHED_FUNCTION)]
         self._record.cached = {each: {} for each in self._newly_cached()}
         if self._other_factories:

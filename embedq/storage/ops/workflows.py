@@ -246,38 +246,61 @@ class SaveSignal(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         db = tx.connection
         job = job_queries.locate(db, self.seq, self.now)
-        self.accepted = None if job is None else False
         self.is_stored = False
-        if job is None or job.state in {"succeeded", "cancelled"}:
+        if job is None:
+            self.accepted = None
+            return
+        self.accepted = False
+        if job.state in {"succeeded", "cancelled"}:
             return
         named = workflow_queries.get_wait(db, job.seq, self.name)
         stored = workflow_queries.get_signal(db, job.seq, self.name)
         races = workflow_queries.races_for_signal(db, job.seq, self.name)
-        wait = named if named is not None and named.kind == "signal" else None
-        query = "SELECT 1 FROM job_step WHERE seq=? AND name=?"
-        if not (wait or races or (named and self.name in named.awaited_signals)) and (
-            named or tx.execute(query, (job.seq, self.name)).fetchone()
-        ):
-            return  # the job has used this name, so it can never read the signal
-        readers = [each for each in races if each.signal == self.name] + ([wait] if wait else [])
-        # A failed job may need a correct or a late signal before it is redriven.
-        replaces = job.state == "failed" and all(
-            reopening.accepts_correction(db, job.seq, each) for each in readers
-        )
+        waits = list(races)
+        readers = [each for each in races if each.signal == self.name]
+        is_late = False
+        if named is not None and named.kind == "signal":
+            waits.append(named)
+            readers.append(named)
+            is_late = not self._is_pending(named)
+        if not waits and self._is_name_used(tx, job.seq, named):
+            return  # the job can never read the signal
+        replaces = self._accepts_correction(tx, job, readers)
         if self.is_new_event and stored is not None:
             replaces = False
-        is_late = wait is not None and not self._is_pending(wait)
         if not replaces and (stored is not None or is_late):
             self.accepted = without_marks(stored or b"") == without_marks(self.value)
             return
-        tx.execute(
-            _SAVE_SIGNAL,
-            (job.seq, self.name, self.now, crc32(self.value), self.value),
-        )
-        self.accepted = self.is_stored = True
-        for each in races + ([wait] if wait else []):
-            if each.state == "open" and (self._is_pending(each) or job.state == "failed"):
-                tx.workflows.receive(each, job.seq, self.name)
+        self._store(tx, job, waits)
+
+    def _is_name_used(self, tx: Transaction, seq: int, named: WaitRecord | None) -> bool:
+        """Return whether a step, or a wait for something else, has the signal's name."""
+        if named is not None:
+            return self.name not in named.awaited_signals
+        query = "SELECT 1 FROM job_step WHERE seq=? AND name=?"
+        return tx.execute(query, (seq, self.name)).fetchone() is not None
+
+    @staticmethod
+    def _accepts_correction(
+        tx: Transaction, job: job_queries.JobLocation, readers: list[WaitRecord]
+    ) -> bool:
+        # A failed job may need a correct or a late signal before it is redriven.
+        if job.state != "failed":
+            return False
+        return all(reopening.accepts_correction(tx.connection, job.seq, each) for each in readers)
+
+    def _store(
+        self, tx: Transaction, job: job_queries.JobLocation, waits: list[WaitRecord]
+    ) -> None:
+        """Store the signal, and pass it to those of `waits` that can still receive it."""
+        tx.execute(_SAVE_SIGNAL, (job.seq, self.name, self.now, crc32(self.value), self.value))
+        self.accepted = True
+        self.is_stored = True
+        for wait in waits:
+            if wait.state != "open":
+                continue
+            if self._is_pending(wait) or job.state == "failed":
+                tx.workflows.receive(wait, job.seq, self.name)
 
     def _is_pending(self, wait: WaitRecord) -> bool:
         is_overdue = wait.deadline is not None and wait.deadline <= self.now

@@ -206,32 +206,13 @@ def _queue(
 ) -> QueueCount:
     stored = snapshot.stored.get(row.id, 0)
     settled = [snapshot.settled.get(group.id, 0) for group in groups]
-    retained = row.policy.retain_ms is not None and bool(groups)
-    found = QueueCount(
-        row.name,
-        row.paused,
-        row.policy,
-        stored,
-        stored - min(settled) if retained else stored,
-        snapshot.dead.get(row.id, 0),
-    )
+    length = stored
+    if row.policy.retain_ms is not None and groups:
+        length -= min(settled)
+    dead = snapshot.dead.get(row.id, 0)
+    found = QueueCount(row.name, row.paused, row.policy, stored, length, dead)
     for group, done in zip(groups, settled, strict=True):
-        leased, since = snapshot.open.get((group.id, True), (0, None)) if alive else (0, None)
-        left = sum(
-            count
-            for (number, current_epoch), (count, _) in snapshot.open.items()
-            if number == group.id and not (alive and current_epoch)
-        )
-        count = GroupCount(
-            group.name,
-            max(0, stored - done - leased),
-            snapshot.delayed.get(group.id, 0),
-            leased,
-            left,
-            since,
-            consecutive_failures=group.failures,
-            failing=is_failing(group.failures, stored - done, found.dead),
-        )
+        count = _group_count(snapshot, group, stored - done, dead, alive=alive)
         if stored > done:
             count.oldest_at = _oldest(store, group, snapshot.last)
             count.due_at = store.read(_due_at, snapshot, row.id, group.id, alive=alive)
@@ -243,15 +224,45 @@ def _queue(
     if row.name in SETTINGS_QUEUES:
         found.length = 0
     elif groups:
-        ages = [group.oldest_at for group in found.groups if group.oldest_at is not None]
-        found.oldest_at = min(ages, default=None)
-        due = [group.due_at for group in found.groups if group.due_at is not None]
-        found.due_at = min(due, default=None)
+        found.oldest_at = _earliest([group.oldest_at for group in found.groups])
+        found.due_at = _earliest([group.due_at for group in found.groups])
     elif stored:
         first = store.read(lambda db: db.execute(_OLDEST_STORED, (row.id,)).fetchone())
-        found.oldest_at = first[0] if first else None
+        if first:
+            found.oldest_at = first[0]
         found.due_at = store.read(_due_at, snapshot, row.id, None, alive=alive)
     return found
+
+
+def _group_count(
+    snapshot: _Snapshot, group: GroupRow, unsettled: int, dead: int, *, alive: bool
+) -> GroupCount:
+    """Return the statistics of a group that need no further query."""
+    leased = 0
+    leased_since = None
+    left_open = 0
+    for (group_id, is_current_epoch), (count, since) in snapshot.open.items():
+        if group_id != group.id:
+            continue
+        if alive and is_current_epoch:
+            leased = count
+            leased_since = since
+        else:
+            left_open += count
+    return GroupCount(
+        group.name,
+        max(0, unsettled - leased),
+        snapshot.delayed.get(group.id, 0),
+        leased,
+        left_open,
+        leased_since,
+        consecutive_failures=group.failures,
+        failing=is_failing(group.failures, unsettled, dead),
+    )
+
+
+def _earliest(times: list[int | None]) -> int | None:
+    return min((each for each in times if each is not None), default=None)
 
 
 def _due_at(
