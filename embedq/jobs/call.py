@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from embedq.jobs.job import AnyJob
     from embedq.jobs.registry import Jobs
 else:
-    AnyJob = object  # `get_type_hints` needs the name at run time
+
+    class AnyJob(Protocol):
+        """A placeholder for `get_type_hints`. `object` would make `JobCall` a JSON type."""
+
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
