@@ -30,7 +30,8 @@ def outage(postgres):
 @contextmanager
 def application(url, host, monkeypatch):
     """Fill a store, and yield the ids of its contents with a "local", "remote" or no host."""
-    with ExitStack() as stack:
+    # The broker must stop first: if it becomes the host again, it creates files in `folder`.
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder, ExitStack() as stack:
         broker = embedq.Broker(url)
 
         @broker.schedule(every="300d", name="nightly", args=["all"])
@@ -60,7 +61,6 @@ def application(url, host, monkeypatch):
         if host == "none":
             stack.close()
         elif host == "remote":  # a process that cannot find the Unix socket uses TCP
-            folder = stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))
             monkeypatch.setenv("XDG_RUNTIME_DIR", folder)
         found = find_host(hide_password(url))
         scheme = found and found.endpoint.partition(":")[0]
