@@ -11,7 +11,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import EmbedqError, StoreFailed, StoreFull
 from embedq.net import NetLimits
-from tests.conformance.transport_suite import dial, is_disconnected
+from tests.conformance.transport_suite import dial, is_disconnected, pending_puts
 from tests.net.lines import LINES, LinesSession
 from tests.polling import wait_until
 
@@ -70,6 +70,8 @@ def test_frame_that_never_completes_is_logged(broker, clock, caplog, before):
     with dial(listener) as client:
         client.sendall(data)
         wait_until(lambda: listener.stats.bytes_in == len(data))
+        if before:  # a listener also warns if it stops during a put
+            wait_until(lambda: broker.queue("q").stats().length and not pending_puts(listener))
         clock.advance(21 if before else 11)
         listener.check_timeouts()
         assert is_disconnected(client)
