@@ -439,6 +439,22 @@ def lock_table(cluster, _, table=None, seconds=None):
     return cluster.machines
 
 
+def lock_steps(cluster, _):
+    """Lock the table of steps until the write of a step has timed out.
+
+    Another transaction that uses the table, such as that of a signal, can time out first.
+    """
+    primary = cluster.database.primary
+    log = Path(f"{primary.machine.name}.log")
+    start = len(log.read_text())
+    with primary.connect() as connection, connection.transaction():
+        connection.execute("LOCK TABLE embedq.job_step IN ACCESS EXCLUSIVE MODE")
+        cluster.keep_fault(8)
+        with suppress(AssertionError):  # the steps can also fail as part of that transaction
+            poll(lambda: "INSERT INTO job_step" in log.read_text()[start:], timeout=20)
+    return cluster.machines
+
+
 def rotate_password(cluster, victim):
     """Change the password, and give it to the host only after the host has been replaced."""
     others, hosts = cluster.others(victim), cluster.count_hosts()
@@ -503,7 +519,7 @@ FAULTS = {
     "lose-lock": (lose_lock, "host", 1),
     "short-outage": (partial(_outage, outage_s=SHORT_OUTAGE_S), "host", 1),
     "long-outage": (partial(_outage, outage_s=LONG_OUTAGE_S), "host", 1),
-    "lock-steps": (partial(lock_table, table="job_step", seconds=8), "host", 0),
+    "lock-steps": (lock_steps, "host", 0),
     "lock-queues": (partial(lock_table, table="queue", seconds=30), "host", 0),
     "lock-groups": (partial(lock_table, table="consumer_group", seconds=20), "host", 0),
     "lock-any-table": (lock_table, "host", 0),
