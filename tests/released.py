@@ -23,6 +23,7 @@ COMMITS = {
     "0.5.0": "c2a888fb6075896ef04400882e2cb66a3ac82976",
     "0.6.0": "2e2112ab9bd2d3fac84643bc881eb49ed2aedba2",
     "0.7.0": "fb762e36ea445ca4a550e6fd39773459a1068de2",
+    "0.8.0": "f01e0b52943b05d1c7795c665e17b8e6a7f00a27",
 }
 #: Newest first, because CI runs only the first cases of a slow test.
 VERSIONS = list(reversed(COMMITS))
