@@ -22,7 +22,7 @@ from embedq.jobs.attempt import (
 from embedq.jobs.workflows.concurrency import error_identity
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.replay import save_suspension
-from embedq.jobs.workflows.waits import JobSuspended, Waits
+from embedq.jobs.workflows.waits import Continuation, JobSuspended, Waits
 from embedq.workers.outcomes import PermanentFailure, reported_error
 
 _log = logging.getLogger("embedq.jobs")
@@ -111,7 +111,7 @@ def _has_compensated(waits: Waits) -> bool:
 
 def end_delivery(waits: Waits) -> None:
     """Tell the host how the run has ended. Call it if `ends_delivery` is true."""
-    delivery, backend, ending = waits.delivery, waits.delivery.backend, waits.ending
+    delivery, ending = waits.delivery, waits.ending
     if isinstance(ending, Exception):
         waits.has_failed = True
         with suppress(EmbedqError):
@@ -124,8 +124,17 @@ def end_delivery(waits: Waits) -> None:
     check_timeout(delivery)
     if isinstance(ending, Opening) or _has_compensated(waits):
         check_drain(delivery)  # the steps before the wait, or the compensation, may be incomplete
-    outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
     store_supervised_progress(delivery)
+    delivery.is_settling = True
+    try:
+        delivery.disposition = _commit_ending(waits, ending)
+    finally:
+        delivery.is_settling = False
+
+
+def _commit_ending(waits: Waits, ending: Opening | Continuation | None) -> Suspended:
+    delivery, backend = waits.delivery, waits.delivery.backend
+    outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
     try:
         # A stale lease means that the job was cancelled, or that the previous host stored the
         # suspension and exited before it could respond. After the deletion of a child's queue,
@@ -149,7 +158,7 @@ def end_delivery(waits: Waits) -> None:
         # A client's session forgets the lease.
         with suppress(StaleLease):
             call_store(delivery, backend.settle, [(delivery.lease, RELEASED)])
-    delivery.disposition = Suspended(outcome=outcome)
+    return Suspended(outcome=outcome)
 
 
 def _suspend(waits: Waits, first: Opening) -> None:
