@@ -229,6 +229,9 @@ class Backend(Protocol):
     def stop_auto_renew(self, lease: Lease) -> None:
         """Stop renewing a lease."""
 
+    def refresh_leases(self) -> None:
+        """Bring `Lease.is_held` up to date, unless the host is unavailable."""
+
     def cancel_wait(self, *waiters: Waiter) -> None:
         """Cancel waiters, so that their current and future claims return immediately."""
 

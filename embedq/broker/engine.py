@@ -599,6 +599,9 @@ class Engine:
         """Stop renewing a lease. It expires at its current deadline."""
         lease.liveness_check = None
 
+    def refresh_leases(self) -> None:
+        """Do nothing, because the host's leases are always up to date."""
+
     def expire_leases(self) -> int:
         """Fail the attempts whose leases have expired and return their number."""
         return expire_leases(self)
