@@ -1,5 +1,6 @@
 """The job columns of the history, and their use in archives and reports."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -252,3 +253,32 @@ def test_report_has_end_to_end_times_and_groups_of_steps(spark, path, clock, tmp
     assert "End-to-end time of job <b>parent</b>" in page
     assert "page-* (3 names)" in page
     assert "page-1" not in page
+
+
+def test_report_counts_the_timeout_of_a_last_attempt_as_one_failure(spark, path, tmp_path):
+    from embedq.spark.pipelines import report
+
+    def thread():
+        current_job().cancelled.wait(TIMEOUT_S)
+
+    async def task():
+        await asyncio.Event().wait()
+
+    def request():
+        raise type("Timeout", (Exception,), {})
+
+    with Broker(path, durability="normal") as broker:
+        job = broker.job(retain="1d", retry=RetryPolicy(2, base=0))
+        for function, timeout in [(thread, 0.1), (task, 0.1), (request, None)]:
+            with pytest.raises(JobFailed):
+                job(name=function.__name__, timeout=timeout)(function).enqueue().result(TIMEOUT_S)
+        options = {"path": str(path), "subscribe": "thread,task,request"}
+        reported = report(spark, options, tmp_path / "report")
+    assert "4 timed out" in reported.page.read_text("utf-8")
+    columns = ("deliveries", "failed", "timed_out", "dead", "dead_timed_out")
+    assert {row["job"]: [row[name] for name in columns] for row in read(reported, "jobs")} == {
+        "thread": [2, 0, 1, 1, 1],
+        "task": [2, 0, 1, 1, 1],
+        "request": [2, 1, 0, 1, 0],
+    }
+    assert sum(row["dead_timed_out"] for row in read(reported, "failures")) == 2

@@ -128,6 +128,7 @@ def _with_durations(history: DataFrame) -> DataFrame:
         "outcome",
         "job",
         "steps",
+        _is_dead_by_timeout().alias("dead_timed_out"),
         (f.col("attempt") == 1).alias("is_first"),
         lateness.isNull().alias("from_put"),
         started.alias("started"),
@@ -141,6 +142,11 @@ def _with_durations(history: DataFrame) -> DataFrame:
         .alias("run"),
         f.when(is_last & (elapsed < 0), zero).when(is_last, elapsed).alias("end_to_end"),
     )
+
+
+def _is_dead_by_timeout() -> Column:
+    """Recognize a last attempt by embedq's error. An application's types include their module."""
+    return (f.col("outcome") == "dead") & (f.col("error_type") == "Timeout")
 
 
 def _without_restarts(rows: DataFrame) -> DataFrame:
@@ -163,6 +169,7 @@ def _aggregates() -> list[Column]:
         f.count_if(attempt > 0).alias("deliveries"),
         f.count_if("is_first").alias("messages"),
         *(f.count_if(outcome == name).alias(name) for name in _OUTCOMES),
+        f.count_if("dead_timed_out").alias("dead_timed_out"),
         f.count_if((outcome == "acked") & f.col("is_first")).alias("acked_at_once"),
         f.count_if(outcome.isin(*RETRY_OUTCOMES, "dead") & f.col("is_first")).alias(
             "failed_at_once"
@@ -192,6 +199,7 @@ _COUNTED: Final = (
     "deliveries",
     "messages",
     *_OUTCOMES,
+    "dead_timed_out",
     "acked_at_once",
     "failed_at_once",
     "waits",
@@ -375,6 +383,7 @@ def _failures(rows: DataFrame) -> list[Failure]:
             ).alias("latest"),
             f.count(f.lit(1)).alias("deliveries"),
             *(f.count_if(outcome == o).alias(o) for o in ("timed_out", "crashed", "dead")),
+            f.count_if(_is_dead_by_timeout()).alias("dead_timed_out"),
             f.unix_micros(f.min("ended_at")).alias("first"),
             f.unix_micros(f.max("ended_at")).alias("last"),
             _sample_ids(),
@@ -387,6 +396,7 @@ def _failures(rows: DataFrame) -> list[Failure]:
         Failure(
             **_cause(row),
             traceback=row["latest"]["error_traceback"] or "",
+            dead_timed_out=row["dead_timed_out"],
             **{name: row[name] for name in ("deliveries", "timed_out", "crashed", "dead")},
         )
         for row in result

@@ -273,7 +273,7 @@ def _crashes_and_timeouts(data: ReportData) -> list[Finding]:
     total = data.total
     parts: Iterable[tuple[int, str]] = (
         (total.crashed, "interrupted by a worker or host crash"),
-        (total.timed_out, "timed out"),
+        (total.timeouts, "timed out"),
     )
     summary = " and ".join(f"{count(number)} {label}" for number, label in parts if number)
     return [Finding(f"Deliveries: {summary}.")] if summary else []

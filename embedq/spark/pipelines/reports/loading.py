@@ -115,7 +115,7 @@ def load_queues(spark: SparkSession, options: Mapping[str, str]) -> ReportInput:
         )
 
     return ReportInput(
-        rows(_DELIVERY_SCHEMA),
+        rows(f"{_DELIVERY_SCHEMA}, error_type string"),
         rows(_FAILURE_SCHEMA, states=",".join(_FAILURE_OUTCOMES)),
         rows(DEAD_LETTER_SCHEMA, include="dead", endingoffsets="latest"),
         _describe_source(read_options),

@@ -56,6 +56,8 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     timed_out: int = 0
     crashed: int = 0
     dead: int = 0
+    #: The part of `dead` that timed out. `timed_out` has only attempts that were retried.
+    dead_timed_out: int = 0
     expired: int = 0
     cancelled: int = 0
     waits: int = 0
@@ -66,6 +68,11 @@ class DeliveryStats(msgspec.Struct, frozen=True, kw_only=True):
     end_to_end: Durations = Durations()
     first: datetime | None = None
     last: datetime | None = None
+
+    @property
+    def timeouts(self) -> int:
+        """The number of deliveries that timed out, whether retried or not."""
+        return self.timed_out + self.dead_timed_out
 
     @property
     def unsuccessful(self) -> int:
@@ -135,6 +142,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
     timed_out: int
     crashed: int
     dead: int
+    dead_timed_out: int = 0
     first: datetime
     last: datetime
     ids: list[str]

@@ -182,7 +182,7 @@ def _tiles(data: ReportData) -> list[Tile]:
         Tile(
             count(total.crashed),
             "crashes",
-            f"{count(total.timed_out)} timed out",
+            f"{count(total.timeouts)} timed out",
             total.crashed > 0,
         ),
     ]
@@ -434,7 +434,8 @@ def _scope(row: Failure | DeadLetterStats) -> str:
 
 
 def _outcomes(row: Failure) -> str:
-    counts = {"dead-lettered": row.dead, "crashed": row.crashed, "timed out": row.timed_out}
+    timeouts = row.timed_out + row.dead_timed_out
+    counts = {"dead-lettered": row.dead, "crashed": row.crashed, "timed out": timeouts}
     return ", ".join(f"{count(n)} {name}" for name, n in counts.items() if n) or "all retried"
 
 

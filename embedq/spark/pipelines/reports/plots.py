@@ -237,8 +237,13 @@ def _ranges(data: ReportData) -> Plot:
 
 def _failures(data: ReportData) -> Plot:
     starts = _starts(data)
-    kinds = ("failed", "timed_out", "crashed", "dead")
-    labels = {kind: kind.replace("_", " ") for kind in kinds if getattr(data.total, kind)}
+    kinds = {
+        "failed": "failed",
+        "timed_out": "retried after a timeout",
+        "crashed": "crashed",
+        "dead": "dead",
+    }
+    labels = {kind: label for kind, label in kinds.items() if getattr(data.total, kind)}
     heights = {label: [0] * len(starts) for label in labels.values()}
     index = {start: n for n, start in enumerate(starts)}
     for item in data.intervals:
@@ -248,15 +253,15 @@ def _failures(data: ReportData) -> Plot:
     total = data.total
 
     def draw(axes: Axes, theme: Theme) -> None:
-        colours = {"failed": 1, "timed out": 5, "crashed": 4, "dead": 3}
-        _stack(axes, theme, data, heights, [theme.series[colours[kind]] for kind in heights])
+        colours = {"failed": 1, "timed_out": 5, "crashed": 4, "dead": 3}
+        _stack(axes, theme, data, heights, [theme.series[colours[kind]] for kind in labels])
         axes.yaxis.set_major_locator(MaxNLocator(5, integer=True))
 
     return Plot(
         "failures",
         f"Failures per {span(data.interval_s)}, by outcome",
         "Bar chart over time. Totals: "
-        + ", ".join(f"{count(getattr(total, k))} {k.replace('_', ' ')}" for k in kinds)
+        + ", ".join(f"{count(getattr(total, k))} {kinds[k]}" for k in kinds)
         + ".",
         _renderer(draw),
     )

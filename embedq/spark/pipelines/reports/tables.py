@@ -65,6 +65,7 @@ _END_TO_END: Final[Columns] = {
     **_counts("finished"),
     **_times("end_to_end", "p50", "p90", "p95", "p99"),
 }
+_LAST_TIMEOUTS: Final = _counts("dead_timed_out")
 _STEPS: Final[Columns] = {
     **_texts("job", "step"),
     **_counts("runs", "failed", "interrupted"),
@@ -81,25 +82,27 @@ _SLOW: Final[Columns] = {
 }
 #: Programs may read columns by position, so new columns go at the end.
 _TABLES: Final[Mapping[str, Columns]] = {
-    "queues": {**_texts("queue"), **_STATS, **_END_TO_END},
-    "consumers": {**_texts("queue", "group"), **_STATS},
-    "workers": {**_texts("queue", "group", "worker"), **_STATS},
+    "queues": {**_texts("queue"), **_STATS, **_END_TO_END, **_LAST_TIMEOUTS},
+    "consumers": {**_texts("queue", "group"), **_STATS, **_LAST_TIMEOUTS},
+    "workers": {**_texts("queue", "group", "worker"), **_STATS, **_LAST_TIMEOUTS},
     "jobs": {
         **_texts("job"),
         **_STATS,
         **_times("wait", "p95"),
         **_times("run", "p95"),
         **_END_TO_END,
+        **_LAST_TIMEOUTS,
     },
     "steps": _STEPS,
-    "times": {**_timestamps("since"), **_STATS},
-    "queue_times": {**_texts("queue"), **_timestamps("since"), **_STATS},
+    "times": {**_timestamps("since"), **_STATS, **_LAST_TIMEOUTS},
+    "queue_times": {**_texts("queue"), **_timestamps("since"), **_STATS, **_LAST_TIMEOUTS},
     "attempts": {**_texts("queue"), **_counts("attempt", "acked", "dead", "again")},
     "failures": {
         **_texts("fingerprint", "queue", "group", "type", "place", "message"),
         **_counts("deliveries", "timed_out", "crashed", "dead"),
         **_timestamps("first", "last"),
         **_IDS,
+        **_LAST_TIMEOUTS,
     },
     "dead_letters": {
         **_texts("fingerprint", "queue", "group", "reason", "type", "place", "message"),
