@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from embedq import Broker, Delivery, InvalidOption
+from embedq.workers.invocation import Invocation
 
 pytestmark = pytest.mark.spark  # PySpark is imported
 
@@ -66,20 +67,36 @@ def test_limiter_blocks_until_a_slot_is_free_or_the_run_is_cancelled():
     from embedq.spark.consumers.harness import ConcurrencyLimiter
 
     limiter = ConcurrencyLimiter()
-    assert limiter.enter(2, lambda: False)
-    assert limiter.enter(2, lambda: False)
-    assert not limiter.enter(2, lambda: True)
+    first, second, waiting, cancelled = [Invocation([], None) for _ in range(4)]
+    cancelled.cancel("drain")
+    assert limiter.enter(2, first)
+    assert limiter.enter(2, second)
+    assert not limiter.enter(2, cancelled)
     entered = threading.Event()
 
     def enter() -> None:
-        if limiter.enter(2, lambda: False):
+        if limiter.enter(2, waiting):
             entered.set()
 
     third = threading.Thread(target=enter)
     third.start()
-    limiter.leave()
+    limiter.leave(first)
     assert entered.wait(60)
     third.join()
+
+
+def test_abandoned_call_frees_its_slot_once():
+    from embedq.spark.consumers.harness import ConcurrencyLimiter
+
+    limiter = ConcurrencyLimiter()
+    abandoned, second, third = [Invocation([], None) for _ in range(3)]
+    for each in (second, third):
+        each.cancel("drain")  # so that `enter` does not wait
+    assert limiter.enter(1, abandoned)
+    abandoned.take()
+    assert limiter.enter(1, second)
+    limiter.leave(abandoned)
+    assert not limiter.enter(1, third)
 
 
 def test_error_classification():

@@ -8,14 +8,16 @@ import re
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from embedq.broker.backend import Backend
 from embedq.broker.dispositions import Disposition, Nack, Rejected
 from embedq.errors import SparkFailed, StaleLease
 from embedq.lifecycle import Reason
 from embedq.policy import matches_retry_on
 from embedq.spark import settings, stale_objects
+from embedq.spark.consumers.fence import WriteFence
 from embedq.spark.consumers.monitor import (
     MONITOR,
     STOP_TIMEOUT_S,
@@ -26,7 +28,7 @@ from embedq.spark.consumers.monitor import (
 )
 from embedq.spark.consumers.progress import ProgressWriter
 from embedq.spark.consumers.provider import SessionProvider, SessionUnavailable, check_submit
-from embedq.spark.consumers.scope import Scope, activated
+from embedq.spark.consumers.scope import Scope, activated, fenced
 from embedq.spark.dependencies import require
 from embedq.spark.sessions import is_alive, is_connect
 from embedq.support.locks import new_rlock
@@ -73,22 +75,23 @@ class ConcurrencyLimiter:
 
     def __init__(self) -> None:
         self._condition = threading.Condition(new_rlock())
-        self._running = 0
+        self._runs: set[Invocation] = set()
 
-    def enter(self, limit: int, abandoned: Callable[[], bool]) -> bool:
-        """Wait for a free slot. Return False if `abandoned` becomes true first."""
+    def enter(self, limit: int, run: Invocation) -> bool:
+        """Wait for a free slot. Return False if the call is cancelled or abandoned first."""
         with self._condition:
-            while self._running >= limit:
-                if abandoned():
+            # An abandoned call needs no slot, because its Spark jobs are cancelled.
+            while sum(not each.taken for each in self._runs) >= limit:
+                if run.cancel_reason is not None or run.taken:
                     return False
                 self._condition.wait(0.2)
-            self._running += 1
+            self._runs.add(run)
             return True
 
-    def leave(self) -> None:
+    def leave(self, run: Invocation) -> None:
         """Release a slot."""
         with self._condition:
-            self._running -= 1
+            self._runs.remove(run)
             self._condition.notify()
 
 
@@ -98,8 +101,11 @@ _LIMITER: Final = ConcurrencyLimiter()
 class _Supervisor:
     """The `Delivery.supervisor` of a call. Decides whether its results can be trusted."""
 
-    def __init__(self, job: Job, scope: Scope) -> None:
+    def __init__(self, job: Job, scope: Scope, run: Invocation, backend: Backend) -> None:
         self.job, self._scope = job, scope
+        self._run, self._backend = run, backend
+        #: Whether the lease was lost when the handler ended, even if the monitor had not noticed.
+        self.ended_without_lease = False
         self.is_lost = False
         #: Set if the handler has used an object of an earlier JVM.
         self.stale_error: SparkFailed | None = None
@@ -114,6 +120,18 @@ class _Supervisor:
         if job.cancelled is not None:
             return SparkFailed(f"the job was cancelled ({job.cancelled})")
         return self.stale_error
+
+    def stop_reason(self) -> str | None:
+        """Return why the call was stopped, or None. It does not wait for the monitor's poll."""
+        job = self.job
+        if job.cancelled is None and not job.finished:
+            self._backend.refresh_leases()
+            if not job.is_held():
+                MONITOR.cancel(job, "lease_lost")
+        if job.cancelled is None and self.ended_without_lease:
+            return "lease_lost"
+        # The handler's token is set after `cancel_reason`, but before `job.cancelled`.
+        return job.cancelled or self._run.cancel_reason
 
     def check(self) -> None:
         """Raise StaleLease after an interruption."""
@@ -187,9 +205,9 @@ class SparkHarness:
             try:
                 source = self.sessions.get(_describe(runner, run))
                 limit = _HANDLERS_PER_CORE * _cores(source.session)
-                if not _LIMITER.enter(limit, lambda: run.cancel_reason is not None or run.taken):
+                if not _LIMITER.enter(limit, run):
                     return runner.abandoned(run, "drain")
-                stack.callback(_LIMITER.leave)
+                stack.callback(_LIMITER.leave, run)
                 session = stack.enter_context(self.sessions.use(source, _describe(runner, run)))
             except SparkFailed as error:
                 return _stop_consumer(runner, run, error)
@@ -225,7 +243,7 @@ class SparkHarness:
         if run.cancel_reason is not None:
             cancel()  # cancelled before the callback was installed
         scope = Scope(session, job.label, _describe(runner, run))
-        supervisor = _Supervisor(job, scope)
+        supervisor = _Supervisor(job, scope, run, runner.backend)
         for delivery in run.deliveries:
             delivery.supervisor = supervisor
         self._local.session = session
@@ -234,18 +252,24 @@ class SparkHarness:
         failure: BaseException | None = None
         value: object = None
         has_started = False
-        try:
-            with job.track(), activated(scope, session):
-                has_started = True
-                value = handler()
-        except BaseException as error:  # noqa: BLE001 - any exception fails the message
-            failure = error
-        finally:
-            MONITOR.remove(job)
-            self._local.session = None
-        if not has_started and failure and (unsupported := _unsupported_build(failure)):
-            return _stop_consumer(runner, run, unsupported)
-        settlements = self._settle(runner, run, supervisor, value, failure)
+        # The fence includes `_settle`, which still cancels the jobs of the handler's threads.
+        with fenced(scope, WriteFence(session, supervisor.stop_reason)):
+            try:
+                # `closing` hides the exception from `contextmanager`; see `scope._in_scope`.
+                with closing(ExitStack()) as stack:
+                    stack.enter_context(job.track())
+                    stack.enter_context(activated(scope, session))
+                    has_started = True
+                    value = handler()
+            except BaseException as error:  # noqa: BLE001 - any exception fails the message
+                failure = error
+            finally:
+                supervisor.ended_without_lease = not job.is_held()
+                MONITOR.remove(job)
+                self._local.session = None
+            if not has_started and failure and (unsupported := _unsupported_build(failure)):
+                return _stop_consumer(runner, run, unsupported)
+            settlements = self._settle(runner, run, supervisor, value, failure)
         if not _settled(run):
             job.store_progress()
         return settlements
@@ -349,7 +373,7 @@ def _create_job(runner: Runner, run: Invocation, session: SparkSession) -> Job:
         id=id,
         attempt=first.attempt,
         started=runner.backend.monotonic(),
-        is_held=lambda: any(lease.is_held for lease in leases) or _settled(run),
+        is_held=lambda: any(lease.is_held for lease in leases) or run.has_own_outcome,
         on_progress=on_progress,
         on_cancel=on_cancel,
     )

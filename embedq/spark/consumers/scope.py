@@ -3,7 +3,8 @@
 `getOrCreate()`, `getActiveSession()` and `RDD.toDF()` know one classic session per process, and
 PySpark has no extension point for them, so this module wraps them. Outside a call or a factory,
 they behave as before. Python does not record which call has started a thread or submitted a
-function to a thread pool, so those methods are wrapped as well.
+function to a thread pool, so those methods are wrapped as well. The wrappers also pass each
+command to the `WriteFence` of its call.
 
 The set of wrapped functions is closed. docs/reference/spark.md lists it.
 """
@@ -17,7 +18,14 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from contextvars import ContextVar
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
@@ -25,6 +33,8 @@ from uuid import uuid4
 
 from embedq.errors import UsageError
 from embedq.spark.consumers import state
+from embedq.spark.consumers.commands import Command, classify_connect, classify_jvm, classify_sql
+from embedq.spark.consumers.fence import WriteFence
 from embedq.spark.consumers.wrapping import wrap
 from embedq.spark.sessions import default_session, is_alive, is_connect
 from embedq.support.imports import imported_module
@@ -41,8 +51,20 @@ _USE_OWN_SESSION: Final = (
 )
 _CURRENT: Final[ContextVar[Scope | None]] = ContextVar("embedq.spark.scope", default=None)
 _inheritable: dict[str, Scope] = {}
-#: Its attribute `label` is what the thread must call before its next command to the JVM.
-_pending = threading.local()
+#: The fences of the calls that have not ended, by the key of their scope.
+_fences: dict[str, WriteFence] = {}
+
+
+class _ThreadState(threading.local):
+    #: What the thread must call before its next command to the JVM.
+    label: Callable[[], None] | None = None
+    #: In a pool, the fence of the call that has submitted the running function.
+    fence: WriteFence | None = None
+    #: True during a command that a wrapper has already classified.
+    is_checked = False
+
+
+_thread: Final = _ThreadState()
 
 
 class Scope:
@@ -54,6 +76,7 @@ class Scope:
         label: Callable[[], AbstractContextManager[object]] | None = None,
         handler: str = "",
     ) -> None:
+        self.key = uuid4().hex
         self.session = session
         self.handler = handler
         #: Labels the Spark jobs of a thread as the handler's, so that they can be cancelled.
@@ -94,18 +117,41 @@ def current_scope() -> Scope | None:
     """Return the scope of this thread, or of the thread from which it inherits."""
     if (scope := _python_scope()) is not None or not _inheritable:
         return scope
+    return _inheritable.get(_inherited_key())
+
+
+def _inherited_key() -> str:
+    """Return the key of the scope from which this thread's counterpart in the JVM inherits."""
     with suppress(Exception):  # there is no running context
         from pyspark import SparkContext
 
         context: Any = SparkContext._active_spark_context
-        return _inheritable.get(context.getLocalProperty(_PROPERTY))
-    return None
+        return context.getLocalProperty(_PROPERTY) or ""
+    return ""
 
 
 def _python_scope() -> Scope | None:
     """Return the running scope that this thread has entered, or in which it was started."""
     scope = _CURRENT.get()
     return scope if scope is not None and scope.is_running else None
+
+
+def _python_fence() -> WriteFence | None:
+    """Return the fence of this code. A thread that outlives its call may serve other calls."""
+    scope = _CURRENT.get()
+    if scope is None:
+        return _thread.fence
+    return _fences.get(scope.key, _thread.fence)
+
+
+@contextmanager
+def fenced(scope: Scope, fence: WriteFence) -> Iterator[None]:
+    """Pass the commands of a scope's threads and `foreachBatch` functions to `fence`."""
+    _fences[scope.key] = fence
+    try:
+        yield
+    finally:
+        del _fences[scope.key]
 
 
 @contextmanager
@@ -141,14 +187,14 @@ def activated(scope: Scope, session: SparkSession) -> Iterator[None]:
         finally:
             thread.session, scope.is_running = before, False
         return
-    _inheritable[key := uuid4().hex] = scope
+    _inheritable[scope.key] = scope
     try:
-        session.sparkContext.setLocalProperty(_PROPERTY, key)
+        session.sparkContext.setLocalProperty(_PROPERTY, scope.key)
         with entered(scope):
             yield
     finally:
         scope.is_running = False
-        del _inheritable[key]
+        del _inheritable[scope.key]
 
 
 def _wrap_entry_points() -> None:
@@ -161,6 +207,9 @@ def _wrap_entry_points() -> None:
     wrap(SparkSession, "sql", _sql)
     wrap(SparkSession, "table", _query)
     if hasattr(pyspark, "SparkContext"):  # a Connect-only installation has none
+        from py4j.java_gateway import GatewayClient
+
+        wrap(GatewayClient, "send_command", _send_command)
         wrap(pyspark.SparkContext, "stop", _stop)
         if state.COPIES:  # otherwise each new session binds `toDF` to itself
             vars(classic)["_monkey_patch_RDD"] = lambda _session: None
@@ -172,6 +221,8 @@ def _wrap_entry_points() -> None:
         wrap(connect.SparkSession, "stop", _stop)
         wrap(connect.SparkSession, "sql", _sql)
         wrap(connect.SparkSession, "table", _query)
+        wrap(connect.SparkConnectClient, "execute_command", _execute_command)
+        wrap(connect.SparkConnectClient, "to_table", _to_table)
         wrap(connect.RuntimeConf, "set", _set)
         wrap(connect.DataFrame, "persist", state.record_persist)
         wrap(Catalog, "cacheTable", state.record_cache_table)
@@ -198,25 +249,73 @@ def _in_scope(scope: Scope, function: Callable[..., Any], /, *args: Any, **named
             if scope.label is not None:
                 stack.enter_context(scope.label())
 
-    with _current(scope), ExitStack() as stack:
+    # `closing` hides the exception from `contextmanager`, which fails on a frozen dataclass.
+    with closing(ExitStack()) as stack:
+        stack.enter_context(_current(scope))
         if scope.session is None or is_connect(scope.session):
             label()
         else:
-            from py4j.java_gateway import GatewayClient
-
-            wrap(GatewayClient, "send_command", _send_command)
-            _pending.label = label
+            _thread.label = label
         try:
             return function(*args, **named)
         finally:
-            _pending.label = None
+            _thread.label = None
 
 
-def _send_command(original: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-    if (label := getattr(_pending, "label", None)) is not None:
-        _pending.label = None
+def _with_fence(
+    fence: WriteFence, function: Callable[..., Any], /, *args: Any, **named: Any
+) -> Any:
+    """Call a function in a pool. Unlike a thread, it keeps the fence after its call has ended."""
+    before, _thread.fence = _thread.fence, fence
+    try:
+        return function(*args, **named)
+    finally:
+        _thread.fence = before
+
+
+def _send_checked(
+    send: Callable[[], Any],
+    classify: Callable[[], Command | None],
+    session: SparkSession | None = None,
+) -> Any:
+    """Send a command, unless the fence of its call refuses it."""
+    if _thread.is_checked or not (_fences or _thread.fence) or (command := classify()) is None:
+        return send()
+    if (fence := _python_fence() or _fences.get(_inherited_key())) is None:
+        return send()
+    _thread.is_checked = True
+    try:
+        fence.check(command, session)
+        result = send()
+    finally:
+        _thread.is_checked = False
+    fence.record_completion(command)
+    return result
+
+
+def _send_command(
+    original: Callable[..., Any], client: Any, /, command: str, *args: Any, **named: Any
+) -> Any:
+    if (label := _thread.label) is not None:
+        _thread.label = None
         label()
-    return original(*args, **named)
+    send = functools.partial(original, client, command, *args, **named)
+    return _send_checked(send, lambda: classify_jvm(client, command))
+
+
+def _execute_command(
+    original: Callable[..., Any], client: Any, /, command: Any, *args: Any, **named: Any
+) -> Any:
+    send = functools.partial(original, client, command, *args, **named)
+    return _send_checked(send, lambda: classify_connect(command, "command_type"))
+
+
+def _to_table(
+    original: Callable[..., Any], client: Any, /, plan: Any, *args: Any, **named: Any
+) -> Any:
+    """Check a call such as `catalog.dropTable()`, which Connect sends as a query."""
+    send = functools.partial(original, client, plan, *args, **named)
+    return _send_checked(send, lambda: classify_connect(plan.root.catalog, "cat_type"))
 
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread) -> None:
@@ -235,6 +334,8 @@ def _start_thread(original: Callable[..., None], thread: threading.Thread) -> No
 def _submit(
     original: Callable[..., Any], pool: object, fn: Callable[..., Any], /, *args: Any, **named: Any
 ) -> Any:
+    if (fence := _python_fence()) is not None:
+        fn = functools.partial(_with_fence, fence, fn)
     if (scope := _python_scope()) is None or scope.label is None:
         return original(pool, fn, *args, **named)
     with _current(Scope(None)):  # a new thread of the pool also runs the functions of other calls
@@ -262,10 +363,14 @@ def _get_active_session(original: Callable[..., Any], cls: Any) -> Any:
 
 def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
     statement = args[0] if args else named.get("sqlQuery")
-    if (scope := _CURRENT.get()) is not None and isinstance(statement, str):
+    send = functools.partial(_query, original, session, *args, **named)
+    if not isinstance(statement, str):
+        return send()
+    classify = functools.partial(classify_sql, statement, *args[1:2], **named)
+    if (scope := _CURRENT.get()) is not None:
         with scope.executing(session, statement):
-            return _query(original, session, *args, **named)
-    return _query(original, session, *args, **named)
+            return _send_checked(send, classify, session)
+    return _send_checked(send, classify, session)
 
 
 def _query(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
