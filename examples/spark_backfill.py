@@ -10,7 +10,7 @@ import sys
 from datetime import date
 from pathlib import Path
 
-from pyspark.sql import SparkSession
+from pyspark.sql import SparkSession, functions
 
 from embedq import Broker, gather
 from embedq.spark import session
@@ -29,9 +29,10 @@ def start_spark() -> SparkSession:
 
 @broker.job(spark=start_spark, spark_session="isolated", concurrency=1, timeout="1h")
 def load(spark: SparkSession, day: date) -> int:
-    """Write one partition. An interrupted child runs again, so it overwrites its output."""
+    """Replace one partition. A dynamic overwrite keeps the old rows if it is interrupted."""
     orders = spark.range(100 * day.day).selectExpr("id % 3 AS shop", "id AS amount")
-    orders.write.mode("overwrite").parquet(f"{TABLE}/day={day}")
+    writer = orders.withColumn("day", functions.lit(day)).write.partitionBy("day")
+    writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").parquet(TABLE)
     if "--kill" in sys.argv and day == DAYS[2]:
         print("kill -9 while loading", day, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)

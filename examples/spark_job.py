@@ -27,7 +27,7 @@ def start_spark() -> SparkSession:
 
 @reports.consumer(spark=start_spark, spark_session="isolated", concurrency=2, timeout="10m")
 def report(order: Order, spark: SparkSession, delivery: Delivery[Order]) -> None:
-    """Write a report to a directory named after the message, so that a retry overwrites it."""
+    """Write to the message's own directory, where an overwrite deletes no other report."""
     table = spark.sql(order["query"])
     table.write.mode("overwrite").parquet(str(home / "reports" / delivery.id))
     delivery.ack()

@@ -5,7 +5,7 @@ import tempfile
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
-from pyspark.sql import SparkSession
+from pyspark.sql import SparkSession, functions
 
 from embedq import Broker, RetryPolicy, current_job, step
 from embedq.spark import session
@@ -15,12 +15,13 @@ home = Path(tempfile.mkdtemp())
 broker = Broker(home / "jobs.db")
 
 
-def extract(spark: SparkSession, path: str) -> str:
-    """Write the orders. An unfinished step runs again, so it overwrites its output."""
+def extract(spark: SparkSession, day: str) -> str:
+    """Replace a day's orders. A dynamic overwrite keeps the old rows if it is interrupted."""
     print("extracting")
     orders = spark.range(99).selectExpr("id % 3 AS shop", "id AS amount")
-    orders.write.mode("overwrite").parquet(path)
-    return path
+    writer = orders.withColumn("day", functions.lit(day)).write.partitionBy("day")
+    writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").parquet(f"{home}/orders")
+    return f"{home}/orders/day={day}"
 
 
 def summarize(spark: SparkSession, path: str) -> dict[int, int]:
@@ -44,8 +45,8 @@ def nightly(spark: SparkSession) -> dict[int, int]:
     tick = current_job().scheduled_at  # in UTC, whose date can differ from the local one
     if tick is None:
         raise ValueError("this job has no tick; start it through its schedule")
-    folder = home / f"orders-{tick.astimezone(ZoneInfo('Europe/Paris')):%Y-%m-%d}"
-    path = step("extract", extract, spark, str(folder))
+    day = tick.astimezone(ZoneInfo("Europe/Paris")).date()
+    path = step("extract", extract, spark, str(day))
     return step("summarize", summarize, spark, path)
 
 
