@@ -25,7 +25,7 @@ COMMITS = {
     "0.7.0": "fb762e36ea445ca4a550e6fd39773459a1068de2",
     "0.8.0": "f01e0b52943b05d1c7795c665e17b8e6a7f00a27",
 }
-#: Newest first, because CI runs only the first cases of a slow test.
+#: Newest first, because CI runs only the first case of a slow test on each store.
 VERSIONS = list(reversed(COMMITS))
 #: The first release that writes each storage format.
 FORMATS = {2: "0.1.0", 3: "0.3.0", 4: "0.4.0", 5: "0.5.0"}

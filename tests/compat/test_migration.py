@@ -55,7 +55,7 @@ def migrate(path):
 
 
 def test_file_of_every_format_opens(old_file, path):
-    """The formats share one case, because CI runs only the first two cases of a slow test."""
+    """The formats share one case, because CI runs only the first case of a slow test."""
     for number, kind in {1: "format 1", **FORMATS}.items():
         old = old_file(kind)
         assert dump(old.copy_to(path))["format"] == number

@@ -74,7 +74,7 @@ def schema_of(url):
 
 
 def test_store_of_every_format_opens(postgres, release_envs, tmp_path):
-    """The formats share one case, because CI runs only the first two cases of a slow test."""
+    """The formats share one case, because CI runs only the first case of a slow test."""
     for number, release in FORMATS.items():
         if release in RELEASES:
             old = old_files.write(tmp_path, release, release_envs, url := postgres.new_schema())
