@@ -279,7 +279,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run Spark tests first, so that they share one JVM, and other long tests next."""
+    """Run Spark tests first, so that few xdist workers start a JVM, and other long tests next."""
     items.sort(key=_sort_key)
 
 
