@@ -55,7 +55,7 @@ COMMANDS = {
         extras=("spark",),
     ),
     "last-release": Command(
-        "run the last release's documentation examples and public tests on the current code",
+        "run the last release's examples and public tests (--changed: omit unchanged test files)",
         program=("-m", "tests.last_release.run"),
     ),
     "bench": Command(

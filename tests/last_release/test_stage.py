@@ -5,8 +5,9 @@ import shutil
 
 import pytest
 
-from tests import processes
+from tests import processes, released
 from tests.checkout import ROOT
+from tests.compat.test_history import git
 from tests.last_release import run
 
 FILE = "tests/domain/test_policy.py"
@@ -56,3 +57,39 @@ def test_area_that_drops_out_of_the_selection_is_reported(tmp_path):
             path.write_text(f"{source}\n__test__ = False\n", "utf-8")
     areas = {"tests/workers/", "tests/transports/zbus/", "PostgreSQL"}
     assert collect() == (pytest.ExitCode.USAGE_ERROR, areas)
+
+
+@pytest.mark.slow
+@pytest.mark.system("git")
+def test_changed_selects_the_examples_and_the_files_that_differ(tmp_path, monkeypatch):
+    def write(names, text):
+        for name in names:
+            path = checkout / "tests" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(f"# {text} {name}\n")
+
+    checkout = tmp_path / "checkout"
+    edited = ["ipc/host/test_edited.py", "app/harness.py", "compat/test_a.py", "docs/test_a.py"]
+    others = [f"app/test_{name}.py" for name in ("deleted", "moved", "same", "uncommitted")]
+    write([*edited, *others], "released")
+    release = shutil.copytree(checkout, tmp_path / "release")
+    git(checkout, "init")
+    git(checkout, "add", ".")
+    git(checkout, "commit", "-m", "release")
+    monkeypatch.setattr(released, "ROOT", checkout)
+    monkeypatch.setitem(released.COMMITS, released.VERSIONS[0], git(checkout, "rev-parse", "HEAD"))
+    assert run.changed_tests(release) == ["tests/docs"]
+
+    write([*edited, "app/test_new.py"], "changed")
+    git(checkout, "rm", "tests/app/test_deleted.py")
+    git(checkout, "mv", "tests/app/test_moved.py", "tests/ipc")
+    git(checkout, "add", ".")
+    git(checkout, "commit", "-m", "change")
+    write(["app/test_uncommitted.py"], "changed")
+    assert run.changed_tests(release) == [
+        "tests/docs",
+        "tests/app/test_deleted.py",
+        "tests/app/test_moved.py",
+        "tests/app/test_uncommitted.py",
+        "tests/ipc/host/test_edited.py",
+    ]
