@@ -58,8 +58,13 @@ OF_0_7_0 = OF_0_6_0 | {
     "repeated_signal": (["january", "february"], []),
     "unset_fields": ([["name"], ["email"], ["name"]], ["load"]),
 }
+OF_0_8_0 = OF_0_7_0 | {
+    "at_most_once": (["child", "went"], ["before", "child", "after"]),
+    "child_with_timeout": (["child", "went"], ["child"]),
+}
 #: By the first release that can run them, newest first.
 _WORKFLOWS = {
+    (0, 8, 0): OF_0_8_0,
     (0, 7, 0): OF_0_7_0,
     (0, 6, 0): OF_0_6_0,
     (0, 5, 0): OF_0_5_0,
@@ -72,6 +77,8 @@ EARLY_SIGNALS = {
     "ordered_outcomes": ["early", "late"],
     "abandoned_wait": ["early", "late"],
 }
+#: The further options of a workflow's job.
+OPTIONS = {"at_most_once": {"at_most_once": True}}
 
 
 def workflows_of(release):
@@ -106,6 +113,7 @@ class Application:
                 # A waiting run keeps its slot in a queue that also has `def` jobs.
                 queue="async" if name == "wait_in_memory" else "q",
                 retry=RetryPolicy(max_attempts=2, base=0) if name == "read_attempt" else ONCE,
+                **OPTIONS.get(name, {}),
             )
             for name in names
         }
@@ -342,6 +350,11 @@ class Application:
         wait_for("go")
         return [sorted(each.model_fields_set) for each in patches]
 
+    def child_with_timeout(self):
+        call = self.child.using(timeout="1d").call(embedq.current_job().id)
+        return [*embedq.gather("all", [call]), wait_for("go")]
+
+    at_most_once = sequential
     pending_cleanup = requested_cleanup = compensating
     pending_cleanup_of_branches = compensating_branches
 

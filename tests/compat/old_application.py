@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import time
 
 import embedq
@@ -239,6 +240,34 @@ def use_unset_fields():
     broker.queue("patches", Patch).put(Patch(email=None))
 
 
+def use_start_markers():
+    """Leave a call with `at_most_once` that has failed and, before a kill, one that is running."""
+    has_started = threading.Event()
+
+    @broker.job(name="transfer", at_most_once=True)
+    def transfer(outcome: str) -> None:
+        if outcome == "failed":
+            raise ConnectionError("no response")
+        has_started.set()
+        threading.Event().wait()
+
+    handle = transfer.enqueue("failed")
+    while handle.status().state != "failed":
+        time.sleep(0.01)
+    ids["transfers"] = {"failed": handle.id}
+    if "kill" in features:
+        ids["transfers"]["killed"] = transfer.enqueue("killed").id
+        assert has_started.wait(60)
+
+
+def use_call_timeouts():
+    """Leave a call that has its own time limit, and one that removes the limit of its job."""
+    broker.queue("timeouts").pause()
+    for name, timeout in {"with timeout": 0.01, "without timeout": None}.items():
+        job = broker.job(lambda: None, name=name, queue="timeouts")
+        ids[name] = job.using(timeout=timeout).enqueue().id
+
+
 def use_deletion():
     """Delete the newest queue, which leaves a placeholder."""
     temporary = broker.queue("temporary")
@@ -279,6 +308,10 @@ with broker:
         use_debounce_failures()
     if "unset fields" in features:
         use_unset_fields()
+    if "start markers" in features:
+        use_start_markers()
+    if "call timeouts" in features:
+        use_call_timeouts()
     if "deletion" in features:
         use_deletion()
     os.write(1, json.dumps(ids).encode())

@@ -1,5 +1,6 @@
 """Databases that earlier versions wrote, and the checks that nothing in them was lost."""
 
+import asyncio
 import json
 import shutil
 import signal
@@ -17,6 +18,7 @@ from embedq import (
     Broker,
     Empty,
     JobCancelled,
+    JobFailed,
     JobStatus,
     RetryPolicy,
     first,
@@ -24,7 +26,7 @@ from embedq import (
     step,
     wait_for,
 )
-from tests.compat.journal_programs import Patch
+from tests.compat.journal_programs import ONCE, Patch
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.released import VERSIONS, format_of, since
@@ -46,6 +48,7 @@ FEATURES = {
         "debounce failures",
         "unset fields",
     ),
+    "0.8.0": ("start markers", "call timeouts"),
 }
 
 
@@ -156,7 +159,7 @@ def _assert_fairness(broker, _ids):
 
 def _assert_jobs(broker, ids):
     others = {"workflows", "logged", "charge", "mark_unpaid", "reindex", "review"}
-    others |= {"exports", "refunds", "subscription", "render"}
+    others |= {"exports", "refunds", "subscription", "render", "transfer", "timeouts"}
     states = {job.id: job.state for job in broker.jobs.list() if job.queue not in others}
     expected = {ids[state]: state for state in ("succeeded", "failed", "delayed", "cancelled")}
     assert states == expected | {ids["scheduled"]: "succeeded"}
@@ -300,6 +303,37 @@ def _assert_unset_fields(broker, _ids):
     assert broker.queue("patches", Patch).get(TIMEOUT_S).body.model_fields_set == {"email"}
 
 
+def _assert_start_markers(broker, ids):
+    starts = []
+
+    @broker.job(name="transfer", at_most_once=True)
+    def transfer(outcome: str) -> None:
+        starts.append(outcome)
+
+    for outcome, id_ in ids["transfers"].items():
+        with pytest.raises(JobFailed):
+            broker.get_job(id_).result(TIMEOUT_S)
+        assert outcome not in starts
+        broker.jobs.redrive([id_])
+        broker.get_job(id_).result(TIMEOUT_S)
+    assert starts == list(ids["transfers"])
+
+
+def _assert_call_timeouts(broker, ids):
+    @broker.job(name="with timeout", queue="timeouts", retry=ONCE)
+    async def endless() -> None:
+        await asyncio.Event().wait()
+
+    @broker.job(name="without timeout", queue="timeouts", retry=ONCE, timeout=0.001)
+    async def slow() -> str:
+        return await asyncio.sleep(0.1, "done")
+
+    broker.queue("timeouts").resume()
+    with pytest.raises(JobFailed, match="Timeout"):
+        broker.get_job(ids["with timeout"]).result(TIMEOUT_S)
+    assert broker.get_job(ids["without timeout"]).result(TIMEOUT_S) == "done"
+
+
 _CHECKS = {
     "limits": _assert_limits,
     "jobs": _assert_jobs,
@@ -316,4 +350,6 @@ _CHECKS = {
     "signal keys": _assert_signal_keys,
     "debounce failures": _assert_debounce_failures,
     "unset fields": _assert_unset_fields,
+    "start markers": _assert_start_markers,
+    "call timeouts": _assert_call_timeouts,
 }
