@@ -16,7 +16,7 @@ CHECK = """
 import json, sys, embedq
 root, release, location, fields = sys.argv[1:]
 assert embedq.__version__ == release
-sys.path.append(root)
+sys.path.insert(0, root)
 from tests.compat.old_files import OldFile
 OldFile(location, *json.loads(fields), env={}).assert_whole(location)
 """
