@@ -1,5 +1,6 @@
 """The order of the stages of .ci/run, and what it does after a failure."""
 
+import json
 import os
 import re
 import shutil
@@ -51,6 +52,14 @@ def test_full_run_starts_with_the_ordinary_run(run):
     assert "=== stage default\nran tools/dev.py test\n" in ordinary.partition("static")[0]
     assert full.startswith(ordinary)
     assert "ran tools/dev.py test --remaining " in full.removeprefix(ordinary)
+    assert "ran tools/dev.py last-release --changed\n" in ordinary
+    assert "ran tools/dev.py last-release\n" in full.removeprefix(ordinary)
+
+
+def test_github_workflow_has_the_stages_of_the_ordinary_run(run):
+    _, output = run()
+    stages = re.findall(r"=== stage (\S+) passed", output)
+    assert json.dumps(stages) in (ROOT / ".github" / "workflows" / "ci.yml").read_text()
 
 
 def test_failed_command_ends_its_stage_and_the_ordinary_run(run):
