@@ -1,13 +1,12 @@
-"""Polling and subprocess helpers for the app and CLI tests."""
+"""Subprocess helpers for the app and CLI tests."""
 
-import asyncio
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
-from tests.processes import TIMEOUT_S, line_of
+from tests.polling import async_wait_until, wait_until  # noqa: F401 (tests import them from here)
+from tests.processes import TIMEOUT_S, line_of  # noqa: F401
 
 ROOT = Path(__file__).resolve().parents[2]
 LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
@@ -21,25 +20,6 @@ broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
 """
-
-
-def _delays(condition, timeout):
-    deadline = time.monotonic() + timeout
-    delay = 0.002
-    while not condition():
-        assert time.monotonic() < deadline, f"condition not met within {timeout} s"
-        yield delay
-        delay = min(delay * 1.5, 0.05)
-
-
-def wait_until(condition, timeout=TIMEOUT_S):
-    for delay in _delays(condition, timeout):
-        time.sleep(delay)
-
-
-async def async_wait_until(condition, timeout=TIMEOUT_S):
-    for delay in _delays(condition, timeout):
-        await asyncio.sleep(delay)
 
 
 def all_messages(queue):

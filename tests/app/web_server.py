@@ -122,7 +122,7 @@ class WebServer:
         """Put each body into both queues."""
         for body in bodies:
             for queue in ("orders", "heavy"):
-                wait_until(partial(self.put, queue, f"{queue}-{body}"))
+                wait_until(partial(self.put, queue, f"{queue}-{body}"), interval=0.05)
 
     def records(self) -> list[dict[str, Any]]:
         """Return the records that handlers have written so far."""
@@ -156,7 +156,7 @@ class WebServer:
     def wait_for_exit(self) -> int:
         """Wait until every process of the server has exited, and return the exit code."""
         code = self.process.wait(TIMEOUT_S)
-        wait_until(lambda: not session_pids(self.process.pid))
+        wait_until(lambda: not session_pids(self.process.pid), interval=0.05)
         return code
 
     def lost(self) -> set[str]:
@@ -242,7 +242,7 @@ def served(folder: Path, command: Sequence[str]) -> Iterator[WebServer]:
     with run_server(folder, command) as (process, port):
         server = WebServer(folder, port, process)
         try:
-            wait_until(partial(server.put, "orders", "first"))
+            wait_until(partial(server.put, "orders", "first"), interval=0.05)
             yield server
         finally:
             server.disconnect()

@@ -15,8 +15,8 @@ from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.limits import LIMITS
 from embedq.storage.ops import PutPlain
 from embedq.storage.writer import Task
+from tests.processes import TIMEOUT_S
 
-TIMEOUT_S = 20.0  # seconds before a hanging test fails
 LEASE_S = 100.0
 
 

@@ -283,7 +283,7 @@ def test_listener_port_stays_open_across_reloads_until_the_listener_is_removed(p
         return len(project.events("running")) == 2
 
     project.write("v2", extra=listen)
-    wait_until(connect_and_check_reloaded)
+    wait_until(connect_and_check_reloaded, interval=0.05)  # each call adds to the listen backlog
     project.write("v3")
     project.wait("running", 3)
     with pytest.raises(ConnectionRefusedError):

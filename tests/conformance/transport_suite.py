@@ -33,9 +33,9 @@ from tests.interop.host import hosting
 from tests.platforms import needs, needs_reset
 from tests.polling import wait_until
 from tests.postgres_tools import outage
+from tests.processes import TIMEOUT_S
 from tests.transports.wire_checks import no_collector
 
-TIMEOUT_S = 30.0
 _SHORT, _HUGE = 1_000, 8_000_000  # bytes; the latter exceeds any socket buffer
 
 

@@ -185,7 +185,7 @@ def test_runserver_runs_only_the_new_code_after_a_reload(project, broker):
         assert results(broker) == [["old", 0, True]] * 9
         replace(module, '"old"', '"new"; open("reloaded", "w").close()')
         # The reloader misses changes that precede its first scan.
-        wait_until(lambda: (project / "reloaded").exists() or module.touch())
+        wait_until(lambda: (project / "reloaded").exists() or module.touch(), interval=0.05)
         put_work(broker)
         assert results(broker) == [["new", 0, True]] * 9
 

@@ -11,11 +11,11 @@ from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import Whole
 from tests.interop.tmq_client import Frame, TmqClient
 from tests.interop.zbus_client import ZbusClient
+from tests.processes import TIMEOUT_S
 
 #: The shared queue. TMQ addresses it by channel and content type.
 CHANNEL, CONTENT = "q", 1
 QUEUE = f"{CHANNEL}/{CONTENT}"
-TIMEOUT_S = 30.0
 
 
 class Received(NamedTuple):

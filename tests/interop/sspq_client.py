@@ -9,10 +9,11 @@ from __future__ import annotations
 import socket
 from typing import Final
 
+from tests.processes import TIMEOUT_S
+
 HEAD: Final = b"\x55\x99"
 SEND, RECEIVE, CONFIRM = 0x5E, 0xEC, 0xC0
 DEAD_RECEIVE, NO_RECEIVE = 0xDE, 0x0E
-TIMEOUT_S: Final = 30.0
 
 
 class ServerState(Exception):

@@ -10,11 +10,11 @@ import pytest
 
 from tests.interop.host import hosting
 from tests.interop.zbus_client import ZbusClient
+from tests.processes import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
 URL = "zbus://127.0.0.1:0"
-TIMEOUT_S = 60.0
 CREATED: tuple[dict[str, Any], ...] = (
     {"mq": "kept", "mqType": "disk", "mqMask": 4, "channel": "c", "filter": "a.#"},
     {"mq": "kept", "channel": "one", "channelMask": 2},

@@ -15,10 +15,9 @@ from embedq.ipc.client.connection import Connection
 from embedq.ipc.runtime_dir import HostInfo
 from embedq.platform.endpoint import allowed_user, bind_address, publish
 from embedq.platform.types import Location
+from tests.processes import TIMEOUT_S
 
 R = TypeVar("R", bound=protocol.Request)
-
-TIMEOUT_S = 20.0
 
 
 class ScriptedHost:

@@ -7,8 +7,8 @@ import pytest
 
 from embedq import Broker, RetryPolicy
 from tests.polling import wait_until
+from tests.processes import TIMEOUT_S  # noqa: F401 (the tests import it from here)
 
-TIMEOUT_S = 20.0
 AT_ONCE = RetryPolicy(base=0, cap=0)
 TEXT, JSON = 1, 2
 

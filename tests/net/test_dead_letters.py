@@ -19,9 +19,9 @@ from embedq.net.dead_letters import (
 )
 from embedq.net.network import Network
 from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 
 T = TypeVar("T")
-TIMEOUT_S = 20.0
 
 
 @pytest.fixture

@@ -9,11 +9,12 @@ import pytest
 
 from embedq import Batch, Broker, Delivery, Empty, Queue, RetryPolicy
 from embedq.clock import SystemClock
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 
 pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
 DAY = 86_400.0
-TIMEOUT_S = 30.0
 
 jumps = pytest.mark.parametrize("jump", [DAY, -DAY], ids=["forward", "backward"])
 
@@ -49,10 +50,7 @@ class Harness:
         self.unblock.wait(TIMEOUT_S)
 
     def until(self, condition: Callable[[], object]) -> None:
-        end = time.monotonic() + self.timeout
-        while not condition():
-            assert time.monotonic() < end, f"timed out; seen: {self.seen}"
-            threading.Event().wait(0.005)
+        wait_until(condition, self.timeout)
 
     def done(self, name: str = "orders") -> bool:
         group = self.queue(name).stats().groups[0]

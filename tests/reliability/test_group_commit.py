@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -23,6 +22,8 @@ from embedq.errors import StaleLease
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.writer import Task, split_batch
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 from tests.reliability.harness.engine_kills import memory_folder
 from tests.reliability.harness.engine_workload import RecordedCalls, count_problems
 from tests.reliability.harness.events import Elapsed, Event, body
@@ -182,9 +183,6 @@ def test_exclusive_task_splits_a_batch(tmp_path):
     assert [len(part) for part in split_batch(tasks)] == [2, 1, 1, 1, 1, 2]
 
 
-_TIMEOUT_S = 60.0
-
-
 def together(engine: Engine, *calls: Callable[[], object]) -> list[object]:
     """Run calls in separate threads so that they share one commit, in the given order.
 
@@ -206,13 +204,14 @@ def together(engine: Engine, *calls: Callable[[], object]) -> list[object]:
             thread.start()
             threads.append(thread)
             # The writer thread takes the first task and waits for the lock; the others queue up.
-            _wait_until(
-                lambda thread=thread, number=number: len(handed) > number or not thread.is_alive()
+            wait_until(
+                lambda thread=thread, number=number: len(handed) > number or not thread.is_alive(),
+                interval=0.0002,
             )
             if len(handed) <= number:
                 raise AssertionError(f"a call committed nothing: {results[number]!r}")
     for thread in threads:
-        thread.join(_TIMEOUT_S)
+        thread.join(TIMEOUT_S)
         if thread.is_alive():
             raise AssertionError("a call did not return")
     return results
@@ -230,11 +229,3 @@ def _watched(engine: Engine, handed: list[object]) -> Iterator[None]:
 
     with patch.object(writer, "_hand_over", watched):
         yield
-
-
-def _wait_until(fact: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _TIMEOUT_S
-    while not fact():
-        if time.monotonic() > deadline:
-            raise AssertionError("the calls were not submitted in time")
-        time.sleep(0.0002)

@@ -13,8 +13,7 @@ from embedq.storage.ops import Op, Pause, PutPlain
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 from tests.polling import wait_until
-
-TIMEOUT_S = 20.0
+from tests.processes import TIMEOUT_S
 
 
 class Interrupt(BaseException):

@@ -1,7 +1,5 @@
 """Fixtures that run consumers against a host engine or through an IPC client."""
 
-import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,8 +17,9 @@ from embedq.policy import RetryPolicy
 from embedq.storage.rows import DeadRow
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.options import make_spec
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 
-TIMEOUT_S = 20.0
 AT_ONCE = RetryPolicy(base=0, cap=0)
 
 
@@ -63,11 +62,7 @@ class ConsumerEnv:
         self.engine.put_many(self.queue, bodies, kind)
 
     def until(self, condition: Callable[[], object], what: str = "") -> None:
-        end = time.monotonic() + TIMEOUT_S
-        timer = threading.Event()
-        while not condition():
-            assert time.monotonic() < end, f"timed out: {what or condition}"
-            timer.wait(0.003)
+        wait_until(condition, description=what)
 
     def drained(self) -> bool:
         return not self.group.waiting and not self.group.leases

@@ -6,8 +6,6 @@ import importlib
 import os
 import signal
 import sys
-import threading
-import time
 import uuid
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -21,8 +19,8 @@ from embedq.catalogue import CATALOGUE
 from embedq.events import Notice
 from embedq.platform.processes import process_table
 from embedq.workers.process_pool import ProcessPool
-
-TIMEOUT_S = 60.0
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 
 HEAD = """
 import asyncio, ctypes, os, re, signal, socket, sys, threading, time
@@ -47,11 +45,7 @@ def note(*words):
 
 
 def until(condition: Callable[[], object], what: str = "", timeout: float = TIMEOUT_S) -> None:
-    end = time.monotonic() + timeout
-    timer = threading.Event()
-    while not condition():
-        assert time.monotonic() < end, f"timed out: {what or condition}"
-        timer.wait(0.01)
+    wait_until(condition, timeout, interval=0.01, description=what)
 
 
 def is_running(pid: int) -> bool:

@@ -13,13 +13,13 @@ import pytest
 
 from embedq.workers import file_watcher as module
 from embedq.workers.file_watcher import FileWatcher
+from tests.processes import TIMEOUT_S
 
 pytest.importorskip("watchdog", reason="only on systems for which watchdog has wheels")
 
 from watchdog.observers import Observer
 from watchdog.observers.api import BaseObserver, EventEmitter
 
-TIMEOUT_S = 60.0
 INOTIFY = "watchdog.observers.inotify"
 INACTIVE = "InotifyEmitter.queue_events() called when the thread is inactive"
 

@@ -13,10 +13,9 @@ import pytest
 from embedq.workers import reload as module
 from embedq.workers.file_watcher import FileWatcher
 from embedq.workers.reload import SourceTree, SourceWatcher
+from tests.processes import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
-
-TIMEOUT_S = 20.0
 
 
 class Project:

@@ -14,6 +14,8 @@ from embedq.policy import QueuePolicy, RetryPolicy
 from embedq.workers import task_pool
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.options import make_spec
+from tests.polling import async_wait_until
+from tests.processes import TIMEOUT_S
 
 
 def test_every_message_is_handled_and_acked(env):
@@ -47,7 +49,7 @@ def test_one_slow_message_does_not_keep_the_others_from_being_settled(env):
 
     async def handle(order: int):
         if order == 0:
-            await poll(go.is_set)
+            await async_wait_until(go.is_set)
         env.seen.append(order)
 
     env.consume(handle, concurrency=2)
@@ -61,14 +63,6 @@ async def yield_to_loop():
     future = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_later(0.005, future.set_result, None)
     await future
-
-
-async def poll(condition):
-    for _ in range(4000):
-        if condition():
-            return
-        await asyncio.sleep(0.005)
-    raise AssertionError("timed out")
 
 
 async def leave():
@@ -206,9 +200,6 @@ def test_blocked_loop_is_reported_with_its_stack_and_keeps_its_leases(env, monke
     assert not env.count("lease_expired")
 
 
-TIMEOUT_S = 20.0
-
-
 def test_handlers_run_on_the_loop_they_are_given(env):
     async def main():
         here = asyncio.get_running_loop()
@@ -220,7 +211,7 @@ def test_handlers_run_on_the_loop_they_are_given(env):
         manager = ConsumerManager(env.backend, [spec], loop=here)
         manager.start()
         env.put(b"0", b"1")
-        await poll(env.drained)
+        await async_wait_until(env.drained)
         return await manager.adrain(5)
 
     report = asyncio.run(main())
@@ -238,7 +229,7 @@ def test_messages_are_released_after_the_loop_closes_without_a_drain(env):
         manager = ConsumerManager(env.backend, [spec], loop=asyncio.get_running_loop())
         manager.start()
         env.put(b"0")
-        await poll(lambda: env.seen)
+        await async_wait_until(lambda: env.seen)
         return manager
 
     manager = asyncio.run(main())

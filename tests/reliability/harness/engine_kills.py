@@ -22,7 +22,7 @@ import embedq
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from tests.platforms import require
-from tests.processes import PYTHONPATH, kill
+from tests.processes import PYTHONPATH, TIMEOUT_S, kill
 from tests.reliability.harness.engine_workload import MAX_ATTEMPTS, RecordedCalls, count_problems
 from tests.reliability.harness.events import Closed, Died, Elapsed, Event, Result
 from tests.reliability.harness.fork_server import Ended, Job, Started
@@ -33,7 +33,6 @@ from tests.reliability.harness.snapshot import read
 
 ROOT = str(Path(embedq.__file__).parents[1])
 
-_TIMEOUT_S = 60.0
 #: Advances the clock past all delays, which are at most an hour.
 _LATER_S = 7200.0
 _MEMORY = Path("/dev/shm")
@@ -67,7 +66,7 @@ class ForkServer:
 
     def messages(self, until: float | None = None) -> Iterator[Event | Started | Ended]:
         """Yield the child's output until it exits or the monotonic time `until`."""
-        deadline = time.monotonic() + _TIMEOUT_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             line, newline, rest = self._rest.partition(b"\n")
             if newline:
@@ -86,7 +85,7 @@ class ForkServer:
             elif until is not None:
                 return
             else:
-                raise AssertionError(f"no output for {_TIMEOUT_S} s")
+                raise AssertionError(f"no output for {TIMEOUT_S} s")
 
     def run(self, job: Job) -> tuple[list[Event], int]:
         """Run a job and return its events and exit status."""
@@ -137,7 +136,7 @@ def fork_server(*under: str) -> Iterator[ForkServer]:
             yield ForkServer(process)
             assert process.stdin is not None
             process.stdin.close()
-            process.wait(_TIMEOUT_S)
+            process.wait(TIMEOUT_S)
         finally:
             kill(process)
 

@@ -13,19 +13,19 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from embedq import Broker, Delivery, Queue, StaleLease
 from embedq.broker.state import Lease
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 
 LEASE_S = 0.3
 #: The number of messages held without renewal.
 PULLED = 20
 #: Queues whose handlers are running during the suspension.
 HANDLERS = ("thread", "batch", "loop")
-_TIMEOUT_S = 20.0
 
 
 class SuspendedHost:
@@ -50,16 +50,16 @@ class SuspendedHost:
         @self.queue("batch").consumer(batch=2)
         def in_batch(_: list[str]) -> None:
             self._count("batch")
-            self.go.wait(_TIMEOUT_S)
+            self.go.wait(TIMEOUT_S)
 
         @self.queue("loop").consumer
         async def on_loop(_: str) -> None:
             self._count("loop")
-            await asyncio.to_thread(self.go.wait, _TIMEOUT_S)
+            await asyncio.to_thread(self.go.wait, TIMEOUT_S)
 
     def _hold(self, name: str, delivery: Delivery[str]) -> None:
         self._count(name)
-        self.go.wait(_TIMEOUT_S)
+        self.go.wait(TIMEOUT_S)
         self.result["cancel reason"] = delivery.cancelled.reason
 
     def _count(self, name: str) -> None:
@@ -79,7 +79,7 @@ class SuspendedHost:
             held = pulled.get_many(PULLED)
             try:
                 with block.get(timeout=60):
-                    self._until(lambda: len(self.started) == len(HANDLERS))
+                    wait_until(lambda: len(self.started) == len(HANDLERS))
                     self._say("ready")
                     sys.stdin.readline()
                     self.result["extended"] = self._extends(held[0])
@@ -89,7 +89,7 @@ class SuspendedHost:
                 self.result["block"] = "stale"
             finally:
                 self.go.set()
-            self._until(lambda: not any(map(self._left, (*HANDLERS, "pulled"))))
+            wait_until(lambda: not any(map(self._left, (*HANDLERS, "pulled"))))
         self.result["started"] = dict(self.started)
         self._say(json.dumps(self.result))
 
@@ -101,7 +101,7 @@ class SuspendedHost:
     @staticmethod
     def _extends(delivery: Delivery[str]) -> bool:
         """Wait until the lease has expired, and return whether it can still be extended."""
-        end = time.monotonic() + _TIMEOUT_S
+        end = time.monotonic() + TIMEOUT_S
         while delivery.lease.is_held and time.monotonic() < end:
             threading.Event().wait(0.005)
         try:
@@ -115,7 +115,7 @@ class SuspendedHost:
         open_: dict[int, Delivery[str]] = {}
 
         def pull() -> None:
-            for delivery in pulled.get_many(PULLED, timeout=_TIMEOUT_S):
+            for delivery in pulled.get_many(PULLED, timeout=TIMEOUT_S):
                 attempts.setdefault(delivery.seq, delivery.attempt)
                 open_[delivery.seq] = delivery
 
@@ -144,14 +144,6 @@ class SuspendedHost:
     def _left(self, name: str) -> int:
         group = self.queue(name).stats().group("default")
         return 0 if group is None else group.waiting + group.leased
-
-    @staticmethod
-    def _until(condition: Callable[[], object]) -> None:
-        end = time.monotonic() + _TIMEOUT_S
-        while not condition():
-            if time.monotonic() > end:
-                raise AssertionError("timed out")
-            threading.Event().wait(0.005)
 
 
 if __name__ == "__main__":
