@@ -1,13 +1,14 @@
 """Each way to write in a stopped call. As a program, this tests a Spark Connect URL."""
 
 import sys
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 from uuid import uuid4
 
 from embedq import Broker, StaleLease, current_job
+from tests.polling import wait_until
 from tests.spark.handlers import ONCE, WAIT_S
 
 OLD = list(range(20))
@@ -133,6 +134,7 @@ def check_cleanup(spark, folder):
         spark.sql("CREATE DATABASE scratch")
         spark.sql("USE scratch")
         spark.sql("CREATE TABLE orders (id long) USING parquet")
+        spark.sql("CREATE VIEW one AS SELECT 1 AS id")
         spark.catalog.setCurrentDatabase("fence")
         stop()
         assert is_refused(spark.sql, "DROP TABLE orders")  # its own one is in `scratch`
@@ -153,10 +155,34 @@ def check_cleanup(spark, folder):
         assert not spark.catalog.databaseExists("scratch")
 
 
+def check_swaps_during_cancellation(spark, folder):
+    """Connect interrupts any command that has the call's tag, not only Spark jobs."""
+    from embedq.spark.consumers.monitor import MONITOR
+
+    def swap():
+        for _ in range(5):
+            spark.sql("ALTER TABLE orders RENAME TO orders_old")
+            spark.sql("CREATE TABLE orders (id long) USING parquet")
+            spark.sql("DROP TABLE orders_old")
+
+    def call(stop):
+        stop()
+        with ThreadPoolExecutor(1) as pool:
+            swapped = pool.submit(swap)
+            wait_until(lambda: MONITOR.jobs[0].interrupt() or swapped.done(), WAIT_S)
+        swapped.result()
+
+    with database(spark):
+        spark.sql("CREATE TABLE orders (id long) USING parquet")
+        in_call(spark, folder, call)
+        assert [row.tableName for row in spark.sql("SHOW TABLES").collect()] == ["orders"]
+
+
 if __name__ == "__main__":
     from pyspark.sql import SparkSession
 
     client = SparkSession.builder.remote(sys.argv[1]).getOrCreate()
     check_refusals(client, Path.cwd())
     check_cleanup(client, Path.cwd())
+    check_swaps_during_cancellation(client, Path.cwd())
     client.stop()

@@ -1,8 +1,16 @@
 """The classification of SQL statements, without PySpark."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from embedq.spark.consumers.commands import Command, Effect, classify_jvm, classify_sql
+from embedq.spark.consumers.commands import (
+    Command,
+    Effect,
+    classify_connect,
+    classify_jvm,
+    classify_sql,
+)
 from embedq.spark.consumers.sql_text import parse_name, quote_name
 
 STATEMENTS = {
@@ -13,14 +21,14 @@ STATEMENTS = {
         "EXPLAIN INSERT OVERWRITE t SELECT 1",
         "EXECUTE IMMEDIATE 'SELECT ?' USING 1",
         "BEGIN SELECT 1; END",
-        "CREATE OR REPLACE VIEW v AS SELECT 1",
-        "DROP VIEW v",
         "UNCACHE TABLE t",
         "SET a=b",
         "ALTER TABLE t ADD PARTITION (p=1)",
         "ALTER TABLE t SET LOCATION 'new'",
     ],
     Effect.NONE: [
+        "CREATE OR REPLACE VIEW v AS SELECT 1",
+        "DROP VIEW v",
         "CREATE TABLE t USING parquet LOCATION 'new'",
         "CREATE TABLE t (a int, b int GENERATED ALWAYS AS (a + 1)) STORED AS parquet",
         "ALTER TABLE a RENAME TO b",
@@ -39,6 +47,7 @@ STATEMENTS = {
         "INSERT INTO t REPLACE WHERE p=1 SELECT 1",
         "MERGE WITH SCHEMA EVOLUTION INTO t USING u ON true WHEN MATCHED THEN DELETE",
         "WITH n AS (SELECT 1) DELETE FROM t",
+        "INSERT ${mode} t SELECT 1",
         "UPDATE t SET a=1",
         "TRUNCATE TABLE t",
         "CREATE OR REPLACE TABLE t (a int)",
@@ -91,6 +100,12 @@ def test_name_is_exact_or_unknown(text, arguments, name):
 def test_renamed_table_stays_in_its_database():
     command = classify_sql("ALTER TABLE s.a RENAME TO b")
     assert command == Command(Effect.NONE, creates=("s", "b"), removes=("s", "a"))
+
+
+def test_connect_of_spark_3_5_has_the_statement_in_another_field():
+    body = SimpleNamespace(sql="TRUNCATE TABLE t")
+    message = SimpleNamespace(WhichOneof=lambda _: "sql_command", sql_command=body)
+    assert classify_connect(message, "command_type") == Command(Effect.REPLACE)
 
 
 def test_other_commands_of_py4j_have_no_class():

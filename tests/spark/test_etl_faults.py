@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from embedq import Broker, RetryPolicy
+from embedq import Broker, JobFailed, RetryPolicy
 from embedq.spark import running_jobs
 from tests import processes
 from tests.ipc.test_features import HOST
@@ -102,7 +102,8 @@ def run_fault(app, day, fault, moment_s):
     second = refresh.enqueue(day)
     assert app.is_between_writes.wait(WAIT_S)
     first = load.enqueue(day)
-    time.sleep(moment_s)  # selects the moment of the fault; every moment must be safe
+    with suppress(TimeoutError, JobFailed):
+        first.result(moment_s)  # selects the moment of the fault
     if fault == "cancel":
         first.cancel(force=True)
         second.cancel(force=True)

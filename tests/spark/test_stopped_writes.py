@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,28 +53,44 @@ def test_stopped_call_finishes_a_swap_and_drops_its_own_tables(spark, tmp_path):
     stopped_writes.check_cleanup(spark, tmp_path)
 
 
+def test_write_is_refused_if_its_mode_cannot_be_read(spark, tmp_path, table, monkeypatch):
+    from py4j.protocol import Py4JError
+
+    error = Py4JError("An error occurred while calling o1.curmode")  # also means a lost session
+    monkeypatch.setattr("embedq.spark.consumers.commands._save_mode", Mock(side_effect=error))
+    assert in_call(spark, tmp_path, lambda stop: stop() and table.is_protected())
+
+
 def test_connect_has_the_same_rules(run_module, connect_url):
     run_module("stopped_writes", connect_url)
 
 
 def test_stopped_call_does_not_own_the_tables_of_its_retry(spark, tmp_path):
+    from pyspark.errors import AnalysisException
+
+    names = ("staging", "later", "failed")
+
     def retry():
-        for name in ("staging", "later"):
+        for name in names:
             spark.sql(f"CREATE TABLE {name} (id long) USING parquet")
 
     def call(stop):
         spark.sql("CREATE TABLE staging (id long) USING parquet")
+        spark.sql("USE fence")
         spark.sql("ALTER TABLE staging RENAME TO orders")
+        with pytest.raises(AnalysisException):
+            spark.range(1).write.partitionBy("missing").saveAsTable("failed")
+        writer = spark.range(1).writeTo("later")
         stop()
-        assert is_refused(spark.range(1).writeTo("later").create)
+        assert is_refused(writer.create)
         may_retry.set()
         retried.result(WAIT_S)
-        return [is_refused(spark.sql, f"DROP TABLE {name}") for name in ("staging", "later")]
+        return [is_refused(spark.sql, f"DROP TABLE {name}") for name in names]
 
     with database(spark), ThreadPoolExecutor(1) as pool:
         may_retry = threading.Event()
         retried = pool.submit(lambda: may_retry.wait(WAIT_S) and retry())
-        assert in_call(spark, tmp_path, call) == [True, True]
+        assert in_call(spark, tmp_path, call) == [True] * 3
 
 
 @pytest.mark.parametrize("stop", ["timeout", "grace", "cancel_job", "purge"])

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -22,9 +23,9 @@ from embedq.spark.consumers.sql_text import NAME, QUOTED, Name, Statement, parse
 class Effect(Enum):
     """What a command does to stored data."""
 
-    #: Changes no rows. It can still define or rename a table.
+    #: Changes no rows and starts no Spark job. It can still define or rename a table.
     NONE = auto()
-    #: Names the table of a later write.
+    #: Returns a writer in the JVM for the table `creates`.
     PREPARE = auto()
     #: Selects the database of unqualified names.
     USE = auto()
@@ -45,6 +46,8 @@ class Command:
     creates: Name = ()
     #: The table or database that it drops or renames.
     removes: Name = ()
+    #: The id of the object in the JVM whose method it calls.
+    receiver: str = ""
     #: Set if `effect` is only the worst case. It queries the JVM for the exact one.
     exact_effect: Callable[[], Effect] | None = None
 
@@ -56,6 +59,7 @@ _STATEMENTS: Final = {
     rf"{_CTE}insert (with schema evolution )?overwrite\b": Effect.REPLACE,
     rf"{_CTE}insert (with schema evolution )?into .* replace (where|using|on)\b": Effect.REPLACE,
     rf"{_CTE}insert (with schema evolution )?into\b": Effect.APPEND,
+    r"insert\b": Effect.REPLACE,  # a variable has the mode
     rf"{_CTE}merge (with schema evolution )?into\b": Effect.REPLACE,
     r"(with .*? \) )?(delete from|update .* set)\b": Effect.REPLACE,
     r"load data .* overwrite into\b": Effect.REPLACE,
@@ -68,6 +72,7 @@ _STATEMENTS: Final = {
     r"alter table .* (drop|replace) (if exists )?(partition|columns?)\b": Effect.REPLACE,
     rf"drop table (if exists )?(?P<removes>{NAME})?": Effect.DROP_TABLE,
     rf"drop (database|schema|namespace) (if exists )?(?P<removes>{NAME})?": Effect.DROP_DATABASE,
+    r"(create (or replace )?(global )?(temp(orary)? )?|drop )view\b": Effect.NONE,
     r"(use|set catalog)\b": Effect.USE,
     # A statement in a variable, a script, a procedure, and the commands of Delta Lake.
     r"execute immediate\b": Effect.REPLACE,
@@ -109,7 +114,7 @@ _JVM_METHODS: Final[Mapping[str, tuple[list[str], Effect, str]]] = {
 _JVM_CALL: Final = re.compile(r"c\n(o\d+)\n(\w+)\n(?:s(.*))?")
 
 #: For each type of command or catalog request: its effect, a field of `Command`, and the
-#: attribute that fills it. `_connect_effect` has the conditions.
+#: attribute that fills it. `classify_connect` has the conditions.
 _CONNECT_MESSAGES: Final = {
     "write_operation": (Effect.REPLACE, "creates", "table.table_name"),
     "write_operation_v2": (Effect.REPLACE, "creates", "table_name"),
@@ -154,36 +159,62 @@ def classify_jvm(client: Any, command: str) -> Command | None:
         return None
     classes, effect, field = _JVM_METHODS[method]
     exact_effect = partial(_jvm_effect, client, target, classes, effect)
-    return Command(effect, exact_effect=exact_effect, **_name_field(field, argument))
+    names = _name_field(field, argument)
+    return Command(effect, receiver=target, exact_effect=exact_effect, **names)
+
+
+def is_jvm_error(result: object) -> bool:
+    """Return whether the result of a command is an error response, which py4j raises later."""
+    return isinstance(result, str) and not result.startswith("y")
+
+
+def jvm_object_id(response: str) -> str:
+    """Return the id of the object in a response of py4j."""
+    return response.removeprefix("yr")
 
 
 def _jvm_effect(client: Any, target: str, classes: list[str], effect: Effect) -> Effect:
     """Return `effect` if the object has one of the classes. A reader has the same method names."""
-    from py4j.protocol import get_return_value
-
-    def call(*parts: str) -> Any:
-        # A second JavaObject for the target would release it when it is collected.
-        return get_return_value(client.send_command("\n".join(["c", *parts, "e\n"])), client)
-
     for name in classes:
         arguments = f"sorg.apache.spark.{name}", f"r{target}"
-        if call("z:py4j.reflection.TypeUtil", "isInstanceOf", *arguments):
-            if name == _WRITER and call(target, "curmode").name() != "Overwrite":
+        if _call(client, "z:py4j.reflection.TypeUtil", "isInstanceOf", *arguments):
+            if name == _WRITER and _save_mode(client, target) != "Overwrite":
                 return Effect.APPEND
             return effect
     return Effect.NONE
+
+
+def _save_mode(client: Any, writer: str) -> Any:
+    from py4j.protocol import Py4JError
+
+    with suppress(Py4JError):
+        return _call(client, writer, "curmode").name()
+    field = _call(client, writer, "getClass").getDeclaredField("mode")  # Spark 3.5
+    field.setAccessible(True)
+    return _call(client, field._target_id, "get", f"r{writer}").name()  # noqa: SLF001
+
+
+def _call(client: Any, *parts: str) -> Any:
+    """Call an object by its id. A second JavaObject would release it when it is collected."""
+    from py4j.protocol import get_return_value
+
+    return get_return_value(client.send_command("\n".join(["c", *parts, "e\n"])), client)
 
 
 def classify_connect(message: Any, oneof: str) -> Command | None:
     """Classify a protobuf message of Spark Connect, whose field `oneof` has its type."""
     kind = message.WhichOneof(oneof)
     if kind == "sql_command":  # as in `classify_jvm`
+        if not hasattr(message.sql_command, "input"):  # Spark 3.5
+            return classify_sql(message.sql_command.sql)
         plan = message.sql_command.input
         return classify_sql(plan.sql.query or plan.with_relations.root.sql.query)
     if kind not in _CONNECT_MESSAGES:
         return None
     effect, field, attribute = _CONNECT_MESSAGES[kind]
     body = getattr(message, kind)
+    if kind == "ml_command" and not _saves_model(body):
+        return None
     name = attribute and attrgetter(attribute)(body)
     return Command(_connect_effect(kind, body, effect), **_name_field(field, name))
 
@@ -193,11 +224,12 @@ def _connect_effect(kind: str, body: Any, effect: Effect) -> Effect:
         return Effect.APPEND
     if kind == "write_operation_v2" and body.mode in {body.MODE_CREATE, body.MODE_APPEND}:
         return Effect.APPEND
-    if kind == "ml_command":
-        methods = [each.method for each in body.fetch.methods]
-        if not body.HasField("write") and "handleOverwrite" not in methods:
-            return Effect.NONE
     return effect
+
+
+def _saves_model(body: Any) -> bool:
+    methods = [each.method for each in body.fetch.methods]
+    return bool(body.HasField("write")) or "handleOverwrite" in methods
 
 
 def _name_field(field: str, name: str) -> dict[str, Any]:

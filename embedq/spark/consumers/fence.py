@@ -9,11 +9,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from embedq.errors import StaleLease
 from embedq.spark.consumers import state
-from embedq.spark.consumers.commands import Command, Effect
+from embedq.spark.consumers.commands import Command, Effect, is_jvm_error, jvm_object_id
 from embedq.spark.consumers.sql_text import Name, parse_name, quote_name
 from embedq.spark.sessions import is_connect
 
@@ -25,38 +25,66 @@ _FULL_NAME_PARTS: Final = 3
 
 
 class WriteFence:
-    """Checks the commands of one call. `stop_reason` returns None unless it was stopped."""
+    """Checks the commands of one call, whose Spark jobs have `tag`.
 
-    def __init__(self, session: SparkSession, stop_reason: Callable[[], str | None]) -> None:
-        self._session = session
+    `stop_reason` returns None unless the call was stopped.
+    """
+
+    def __init__(
+        self, session: SparkSession, tag: str, stop_reason: Callable[[], str | None]
+    ) -> None:
+        self._session, self._tag = session, tag
         self._stop_reason = stop_reason
         #: The tables that the call has created or renamed. The names are qualified only when
         #: necessary, because that takes further requests.
         self._own_tables: set[Name] = set()
+        #: The table of each result of `writeTo()`, by its id in the JVM.
+        self._writer_tables: dict[str, Name] = {}
 
-    def check(self, command: Command, session: SparkSession | None) -> None:
-        """Raise StaleLease unless a command may run in `session`, by default that of the call."""
+    def run(self, command: Command, send: Callable[[], Any], session: SparkSession | None) -> Any:  # noqa: ANN401
+        """Send a command to `session`, by default that of the call, or raise StaleLease."""
+        if command.effect is Effect.PREPARE:
+            response = send()
+            self._writer_tables[jvm_object_id(response)] = command.creates
+            return response
         session = session or self._session
-        if command.effect is Effect.USE:
-            self._qualify_own_tables(session)
-            return
-        # The lookup comes first, because the call can be stopped during it.
-        is_new = bool(command.creates) and _is_missing(session, command.creates)
-        if command.effect is not Effect.NONE and (reason := self._stop_reason()) is not None:
-            if command.effect is Effect.PREPARE:
-                return  # the write may be refused, so the table may become that of a retry
-            if not self._is_allowed_after_stop(command, session):
-                raise StaleLease(
-                    f"this attempt cannot change data in Spark, because it was stopped ({reason})",
-                    hint="let the exception end this attempt; remove its partial output at the "
-                    "start of the next one",
-                )
-        if is_new:
-            self._own_tables.add(command.creates)
+        table = command.creates or self._writer_tables.get(command.receiver, ())
+        with self._without_tag() as untagged:
+            # The lookup comes first, because the call can be stopped during it.
+            is_new = bool(table) and _is_missing(session, table)
+            if command.effect is Effect.USE:
+                self._qualify_own_tables(session)
+            elif command.effect is not Effect.NONE:
+                self._check(command, session)
+            if command.effect in {Effect.APPEND, Effect.REPLACE}:
+                untagged.close()  # its Spark jobs must be cancellable
+            result = send()
+            if not is_jvm_error(result):
+                # A retry can reuse the name of a table that was dropped or renamed.
+                self._own_tables -= self._own_names(session, command.removes)
+                if is_new:
+                    self._own_tables.add(table)
+        return result
 
-    def record_completion(self, command: Command) -> None:
-        """Forget a table that a command has dropped or renamed. A retry can reuse its name."""
-        self._own_tables.discard(command.removes)
+    def _without_tag(self) -> ExitStack:
+        """Remove the tag for a block. Connect would also interrupt a lookup or a rename."""
+        stack = ExitStack()
+        if is_connect(self._session) and self._tag in self._session.getTags():
+            self._session.removeTag(self._tag)
+            stack.callback(self._session.addTag, self._tag)
+        return stack
+
+    def _check(self, command: Command, session: SparkSession) -> None:
+        if (reason := self._stop_reason()) is None:
+            return
+        with suppress(Exception):  # if a lookup fails, a refusal keeps the data
+            if self._is_allowed_after_stop(command, session):
+                return
+        raise StaleLease(
+            f"this attempt cannot change data in Spark, because it was stopped ({reason})",
+            hint="let the exception end this attempt; remove its partial output at the start of "
+            "the next one",
+        )
 
     def _is_allowed_after_stop(self, command: Command, session: SparkSession) -> bool:
         effect = command.effect
@@ -64,21 +92,16 @@ class WriteFence:
             effect = command.exact_effect()
         if effect is Effect.APPEND:
             return sys.exception() is not None  # such as an audit row in an `except` block
-        if effect in {Effect.DROP_TABLE, Effect.DROP_DATABASE} and command.removes:
-            with suppress(Exception), _without_tags(session):  # if a lookup fails, keep the data
-                if effect is Effect.DROP_TABLE:
-                    return self._may_drop_table(session, command.removes)
-                return self._may_drop_database(session, command.removes)
+        if effect is Effect.DROP_TABLE and command.removes:
+            return self._may_drop_table(session, command.removes)
+        if effect is Effect.DROP_DATABASE and command.removes:
+            return self._may_drop_database(session, command.removes)
         return effect is Effect.NONE
 
     def _may_drop_table(self, session: SparkSession, table: Name) -> bool:
-        if table in self._own_tables or _is_missing(session, table):
+        if self._own_names(session, table) or _is_missing(session, table):
             return True
-        database = _current_database(session)
-        own = {quote_name(_qualified(each, database)).lower() for each in self._own_tables.copy()}
-        if quote_name(_qualified(table, database)).lower() in own:
-            return True
-        return session.catalog.getTable(quote_name(table)).isTemporary
+        return session.catalog.getTable(quote_name(table)).tableType in {"TEMPORARY", "VIEW"}
 
     def _may_drop_database(self, session: SparkSession, database: Name) -> bool:
         if not session.catalog.databaseExists(quote_name(database)):
@@ -86,6 +109,15 @@ class WriteFence:
         # `listTables()` would start a Spark job, which the monitor cancels.
         rows = session.sql(f"SHOW TABLES IN {quote_name(database)}").collect()
         return all(self._may_drop_table(session, (*database, row.tableName)) for row in rows)
+
+    def _own_names(self, session: SparkSession, table: Name) -> set[Name]:
+        """Return the entries of `_own_tables` that refer to a table."""
+        names = {each for each in self._own_tables.copy() if _is_same(each[-1:], table[-1:])}
+        if names <= {table}:
+            return names
+        database = _current_database(session)
+        table = _qualified(table, database)
+        return {each for each in names if _is_same(_qualified(each, database), table)}
 
     def _qualify_own_tables(self, session: SparkSession) -> None:
         if names := {each for each in self._own_tables.copy() if len(each) < _FULL_NAME_PARTS}:
@@ -95,14 +127,17 @@ class WriteFence:
 
 
 def _is_missing(session: SparkSession, table: Name) -> bool:
-    with suppress(Exception), _without_tags(session):  # the command reports its own errors
+    with suppress(Exception):  # the command reports its own errors
         return not session.catalog.tableExists(quote_name(table))
     return False
 
 
+def _is_same(first: Name, second: Name) -> bool:
+    return [part.lower() for part in first] == [part.lower() for part in second]
+
+
 def _current_database(session: SparkSession) -> Name:
-    with _without_tags(session):
-        return parse_name(state.effective_setting(session, state.DATABASE) or "")
+    return parse_name(state.effective_setting(session, state.DATABASE) or "")
 
 
 def _qualified(table: Name, database: Name) -> Name:
@@ -111,13 +146,3 @@ def _qualified(table: Name, database: Name) -> Name:
     if len(table) < _FULL_NAME_PARTS:
         return database[:1] + table
     return table
-
-
-def _without_tags(session: SparkSession) -> ExitStack:
-    """Remove this thread's Connect tags for a block, so that its lookups are not interrupted."""
-    stack = ExitStack()
-    if is_connect(session):
-        for tag in list(session.getTags()):
-            session.removeTag(tag)
-            stack.callback(session.addTag, tag)
-    return stack

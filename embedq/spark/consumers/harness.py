@@ -253,7 +253,7 @@ class SparkHarness:
         value: object = None
         has_started = False
         # The fence includes `_settle`, which still cancels the jobs of the handler's threads.
-        with fenced(scope, WriteFence(session, supervisor.stop_reason)):
+        with fenced(scope, WriteFence(session, job.labels.tag, supervisor.stop_reason)):
             try:
                 # `closing` hides the exception from `contextmanager`; see `scope._in_scope`.
                 with closing(ExitStack()) as stack:

@@ -285,12 +285,9 @@ def _send_checked(
         return send()
     _thread.is_checked = True
     try:
-        fence.check(command, session)
-        result = send()
+        return fence.run(command, send, session)
     finally:
         _thread.is_checked = False
-    fence.record_completion(command)
-    return result
 
 
 def _send_command(
