@@ -280,7 +280,8 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "queue group consumer number pid reason",
         "queue {queue!r}, group {group!r}: worker process {number} of {consumer} ({pid}) is being "
         "replaced after {reason}",
-        "a worker reached `max_messages`, `max_rss` or `max_age`",
+        "a worker reached `max_messages`, `max_rss` or `max_age`, or is replaced after an abort "
+        "or a timeout",
     ),
     # Queues
     "queue_declared": _spec(INFO, "queue", "queue {queue!r} was created", "a queue was created"),

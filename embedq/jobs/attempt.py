@@ -124,4 +124,11 @@ def write_fenced(delivery: Delivery[Any], method: Callable[..., R], *args: objec
             return call_store(delivery, method, delivery.queue, lease.seq, token, *args)
         except StaleLease:
             if lease.counter == token:  # otherwise a new host has reissued the lease
+                _record_stale_write(delivery)  # the job may catch the exception
                 raise
+
+
+def _record_stale_write(delivery: Delivery[Any]) -> None:
+    reference = getattr(delivery, "invocation", None)
+    if reference is not None and (invocation := reference()) is not None:
+        invocation.has_stale_write = True

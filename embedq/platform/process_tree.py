@@ -11,7 +11,7 @@ import os
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from embedq.platform.processes import has_exited, process_table
@@ -53,6 +53,18 @@ def kill_after(pids: set[int], seconds: float) -> None:
     kill_trees(pids)
 
 
+def terminate_trees(ages_s: Mapping[int, float]) -> None:
+    """Send SIGTERM and then SIGKILL to processes and their descendants.
+
+    `ages_s` has an earlier age of each process. A younger process has only reused its id.
+    """
+    roots = {each.pid for each in process_table() if each.age_s >= ages_s.get(each.pid, math.inf)}
+    if roots:
+        pids = roots | descendants(roots)
+        send_signal(pids, signal.SIGTERM)
+        kill_after(pids, _EXIT_POLLS * _EXIT_POLL_S)
+
+
 class SubprocessCleanup:
     """Terminates the subprocesses that a cancelled attempt started in this process.
 
@@ -63,6 +75,16 @@ class SubprocessCleanup:
         self._preexisting = descendants([os.getpid()])
         # Remembered because a process leaves the tree when its parent exits.
         self._terminated: set[int] = set()
+
+    def preexisting_ages(self) -> dict[int, float]:
+        """Return the remaining subprocesses that precede all attempts, for `terminate_trees`."""
+        pids = self._preexisting & descendants([os.getpid()])
+        return {each.pid: each.age_s for each in process_table() if each.pid in pids}
+
+    @property
+    def has_terminated(self) -> bool:
+        """Whether `terminate` has found a subprocess since the last `kill_remaining`."""
+        return bool(self._terminated)
 
     def terminate(self, attempt_age_s: float, notify: Callable[[], object] = bool) -> None:
         """Send SIGTERM to the current attempt's subprocesses, if any, after calling `notify`."""

@@ -22,7 +22,7 @@ from embedq.ipc.protocol import (
     WorkerExit,
 )
 from embedq.platform.pipes import byte_pipe
-from embedq.platform.process_tree import descendants
+from embedq.platform.process_tree import descendants, terminate_trees
 from embedq.platform.processes import (
     exit_status,
     has_ended,
@@ -72,7 +72,7 @@ class State(Enum):
     STOPPING = auto()
     #: It runs the stop hooks and shuts down the interpreter, for up to `EXIT_S`.
     EXITING = auto()
-    #: It is still exiting, until the grace period ends. The pool no longer waits for it.
+    #: It is still exiting, until the grace period ends. See `WorkerHandle.holds_slot`.
     LINGERING = auto()
     #: It was sent SIGKILL. If it still exists after `EXIT_S`, it is lingering again.
     KILLED = auto()
@@ -100,6 +100,10 @@ class WorkerHandle:
         self.was_ready = False
         self.startup_error = ""
         self.needs_successor = self.is_too_old = False
+        #: Whether it exits because of an interruption, as `ReplacementPolicy` has decided.
+        self.is_replaced = False
+        self.has_run_stop_hooks = False
+        self._startup_subprocesses: dict[int, float] = {}
         self._config = config
         self._monotonic = monotonic
         self._report_kill = report_kill
@@ -141,6 +145,20 @@ class WorkerHandle:
             self._enter(State.SERVING)
         elif not self.in_service:  # The first signal was lost if the application ignores SIGTERM.
             self._send(signal.SIGTERM)
+
+    def on_replace(self, startup_subprocesses: dict[int, float]) -> None:
+        """Record that the worker exits because of an interruption."""
+        self.is_replaced = True
+        self._startup_subprocesses = startup_subprocesses
+
+    def end_startup_subprocesses(self) -> None:
+        """End the subprocesses of a replaced worker's start-up, which its successor repeats.
+
+        The worker cannot do that: its `atexit` functions may need them, and it may never exit.
+        """
+        subprocesses, self._startup_subprocesses = self._startup_subprocesses, {}
+        if subprocesses:
+            terminate_trees(subprocesses)
 
     def stop(self) -> None:
         """Ask the worker to exit after its current message."""
@@ -278,6 +296,13 @@ class WorkerHandle:
         return self.state in {State.STARTING, State.SERVING}
 
     @property
+    def holds_slot(self) -> bool:
+        """Whether the pool waits for this worker before it starts another one."""
+        if self.state is not State.LINGERING:
+            return True
+        return self.is_replaced and not (self.has_run_stop_hooks or self._killed_for)
+
+    @property
     def has_ended(self) -> bool:
         """Whether the process has exited and can be reaped."""
         if self._process.exitcode is not None:
@@ -320,6 +345,7 @@ class WorkerHandle:
         timed_out = killed_for == KILLED_FOR_TIMEOUT
         is_stopping = self.status.stopping or not self.in_service
         was_stopped = is_stopping and code in _GRACEFUL_EXIT_CODES
+        was_replaced = self.is_replaced and bool(killed_for)
         return WorkerExit(
             self._config.session,
             code,
@@ -329,7 +355,7 @@ class WorkerHandle:
             killed_for,
             timeout_s=timeout_s if timed_out else 0.0,
             delays_s=(delay_s,) if timed_out else (),
-            in_order=was_stopped or killed_for == KILLED_FOR_CANCELLATION,
+            in_order=was_stopped or was_replaced or killed_for == KILLED_FOR_CANCELLATION,
             gives_up=timed_out and self.status.gives_up,
         )
 

@@ -154,6 +154,8 @@ class Notification(msgspec.Struct, frozen=True, array_like=True):
     "refused" is the reason without a traceback. The `fields` of "log" are those of a `LogEntry`.
     "recycle" means that the worker has reached a limit, and "near_limit" that it soon will.
     "urlconf" means that it exits because it cannot import Django's URLconf.
+    "replace" means that it exits because of an interruption; the field "subprocesses" has those of
+    its start-up. "stopped" follows its stop hooks. "above_max_rss" has its bytes at the start.
     """
 
     kind: str

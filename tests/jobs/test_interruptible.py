@@ -142,7 +142,7 @@ def test_forced_cancellation_frees_the_slot(job_location, start, pool, role, cap
     first, second = job.enqueue("block"), job.enqueue("return")
     pid = wait_for_mark("block")
     assert first.cancel(force=True)
-    assert second.result(TIMEOUT_S) == pid
+    assert (second.result(TIMEOUT_S) != pid) == (pool == "processes")
     assert has("block interrupted by lease_lost") == (pool != "threads")
     assert first.status().state == "cancelled"
     assert not events

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections import Counter
@@ -49,7 +50,7 @@ jobs.consumer(pool="process", **OPTIONS)(work_async if IS_ASYNC else work)
     ],
     ids=str,
 )
-def test_no_call_starts_beyond_a_limit(tmp_path, options, is_async, per_process):
+def test_no_call_starts_beyond_a_limit(tmp_path, options, is_async, per_process, caplog):
     source = f"OPTIONS, IS_ASYNC = {options!r}, {is_async}\n{COUNTING}"
     count = 3 * per_process
     with App(tmp_path, source) as app:
@@ -62,6 +63,23 @@ def test_no_call_starts_beyond_a_limit(tmp_path, options, is_async, per_process)
     bodies = [int(body) for _, body, _ in records]
     assert (sorted(bodies) if "concurrency" in options else bodies) == list(range(count))
     assert {attempt for _, _, attempt in records} == {"1"}
+    assert "max_rss" not in caplog.text
+
+
+def test_pool_warns_once_if_its_workers_start_above_max_rss(tmp_path, caplog):
+    source = """
+@broker.queue("jobs").consumer(pool="process", concurrency=2, max_rss="1MiB")
+def work():
+    note(os.getpid())
+"""
+    with App(tmp_path, source) as app:
+        app.put("jobs", *range(3))
+        app.wait("jobs")
+    assert len({pid for (pid,) in app.records()}) == 3
+    (warning,) = [each for each in caplog.records if "max_rss" in each.getMessage()]
+    assert warning.levelname == "WARNING"
+    used, limit = map(float, re.findall(r"([\d.]+) MiB", warning.getMessage()))
+    assert used > limit == 1
 
 
 def test_batch_that_reaches_the_limit_is_the_last(tmp_path):

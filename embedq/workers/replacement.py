@@ -1,0 +1,58 @@
+"""Decides whether a worker process may run further calls after a timeout or an abort.
+
+An interruption can leave an object that calls share, such as a connection, in the middle of a
+request. A job's error handling sees a timeout, and a job that fills a cache on first use might
+never finish in a new process. After a timeout, the process is therefore kept until a call fails.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from embedq.broker.backend import Backend
+from embedq.broker.dispositions import Ack, Nack, Rejected
+from embedq.errors import EmbedqError
+from embedq.workers.invocation import Invocation, Settlements
+
+
+class ReplacementPolicy:
+    """The interruptions of one worker process."""
+
+    def __init__(self) -> None:
+        #: Why the process must start no further call, or "" if it can continue.
+        self.reason = ""
+        #: The jobs, or None for a consumer, that have not succeeded since their interruption.
+        self.interrupted: set[str | None] = set()
+
+    def require_after_abort(self) -> None:
+        """Replace the process when the current call has ended. Signal-safe."""
+        self.reason = "an aborted call"
+
+    def record(self, invocation: Invocation, settlements: Settlements) -> None:
+        """Record a call that was interrupted, or that has ended while `interrupted` has items."""
+        if invocation.cancel_reason is not None:
+            self.interrupted.add(invocation.route.job)
+            return
+        # `settlements` omits the deliveries that the handler has settled itself.
+        outcomes = [each.disposition for each in invocation.deliveries if each.settled]
+        outcomes += [outcome for _, outcome in settlements]
+        has_raised = invocation.error is not None
+        if has_raised or any(isinstance(each, Nack | Rejected) for each in outcomes):
+            self.reason = "a failure that followed an interrupted call"
+        elif all(isinstance(each, Ack) for each in outcomes):
+            self.interrupted.discard(invocation.route.job)
+
+
+def has_ended_before_abort(backend: Backend, invocation: Invocation) -> bool:
+    """Return whether an interruptible call was cancelled, and has ended before the pool's signal.
+
+    Only the job's stored state counts, because a purge or an outage can also end a lease.
+    """
+    lease = invocation.leases[0]
+    if invocation.cancel_reason is not None:
+        return False
+    if invocation.has_stale_write or (not lease.is_held and invocation.is_interruptible):
+        with suppress(EmbedqError):  # The host is unavailable.
+            record = backend.admin.job_get(lease.seq)
+            return record is not None and record.state == "cancelled"
+    return False
