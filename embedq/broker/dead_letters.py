@@ -480,6 +480,7 @@ class RedriveTask(Task):
         self._rows = rows
         origins = [engine.ids.encode(row.seq) for row in rows]
         self.op = Redrive(queue.id, [row.id for row in rows], origins, engine.now_ms())
+        self.op.is_last = queue.is_last_attempt
 
     def prepare(self) -> Sequence[Op]:
         """Return the operation."""

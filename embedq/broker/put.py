@@ -250,7 +250,7 @@ class RowsPut(PutTask):
             if row.unique_key is not None:
                 self.has_unique_keys = True
         super().__init__(engine, queue, size)
-        self.op = PutRows(queue.id, now, rows)
+        self.op = PutRows(queue.id, now, rows, is_last=queue.is_last_attempt)
         self._releases: Sequence[Task] = ()
 
     def prepare(self) -> Sequence[Op]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import (
     TYPE_CHECKING,
@@ -355,7 +356,8 @@ class Job(Generic[P, C, R]):
             return str(self._limit_key(*call.args, **call.kwargs))
         except TypeError as error:
             names = ", ".join(call.arguments)
-            error.add_note(f"the limit_key of job {self.name!r} must accept ({names})")
+            with suppress(Exception):  # its class may forbid new attributes
+                error.add_note(f"the limit_key of job {self.name!r} must accept ({names})")
             raise
 
     def bind_spark(self, session: object, args: list[Any], kwargs: dict[str, Any]) -> None:
@@ -435,8 +437,8 @@ def _retry_policy(options: JobOptions) -> RetryPolicy | None:
         raise InvalidOption(
             "at_most_once=True allows one attempt, but retry has "
             f"max_attempts={retry.max_attempts!r}",
-            hint="remove retry=, or override an inherited policy with retry=None; to retry a part "
-            "of the job, use step.using(retry=...)",
+            hint="remove retry=, or override an inherited policy with retry=None; a step with "
+            "step.using(retry=...) can run several times, so it must be safe to repeat",
             argument="retry",
         )
     return _RETRY_BEFORE_START

@@ -178,6 +178,7 @@ def test_conflicting_retry_policy_is_refused(app, retry):
         with pytest.raises(InvalidOption) as raised:
             once(app, **options)(function)
         assert raised.value.details["argument"] == "retry"
+        assert "safe to repeat" in raised.value.hint
     assert once(app, retry=None)(retried).at_most_once
 
 
@@ -379,6 +380,53 @@ def test_killed_host_fails_its_call_without_another_delivery(job_location):
     with broker:
         letter = dead_letter(broker)
     assert (letter.reason, len(letter.attempts), len(started_pids())) == ("crashed", 1, 1)
+
+
+KILLED_CALLS = """
+import threading
+from embedq import Broker, RetryPolicy
+
+broker, started = Broker(%r), threading.Semaphore(0)
+broker.queue("queue_limit", retry=RetryPolicy(max_attempts=1))
+broker.queue("crash_limit", max_crashes=1)
+
+def block():
+    started.release()
+    threading.Event().wait()
+
+def start(name, until="start", **options):
+    job = broker.job(block, name=name, **options)
+    job.using(unique_key="key", unique_until=until).enqueue()
+    started.acquire()
+
+broker.start()
+start("once", at_most_once=True)
+start("job_limit", retry=RetryPolicy(max_attempts=1))
+start("queue_limit")
+start("crash_limit")
+start("retried", retry=RetryPolicy(max_attempts=2))
+start("endless", retry=RetryPolicy(max_attempts=None))
+start("until_finish", "finish", at_most_once=True)
+"""
+
+
+@pytest.mark.slow
+def test_killed_call_keeps_its_unique_key_only_if_it_runs_again(job_location):
+    released = ["once", "job_limit", "queue_limit", "crash_limit"]
+    kept = ["retried", "endless", "until_finish"]
+    with running(KILLED_CALLS % str(job_location), os.environ):
+        pass
+    broker, handles = Broker(job_location), {}
+    with ExitStack() as stack:
+        stack.callback(broker.stop)
+        wait_until(lambda: not broker.jobs.list(state="running"))
+        for name in released + kept:
+            job = broker.job(lambda: 7, name=name).using(unique_key="key", unique_until="start")
+            handles[name] = job.enqueue()
+        assert [name for name, handle in handles.items() if handle.duplicate] == kept
+        broker.start()
+        for name in [*released, "retried", "endless"]:
+            assert handles[name].result(processes.TIMEOUT_S) == 7
 
 
 @pytest.mark.slow

@@ -340,6 +340,7 @@ class Redrive(Op, msgspec.Struct):
     outdated_header: str | None = None  # is removed
     #: See `unique_holder`.
     prefetched: dict[int, bool] = {}
+    is_last: job_queries.IsLastAttempt | None = None
     skipped: list[tuple[int, int]] = []
     excluded: dict[int, set[int]] = {}
     #: False if a gather repeats its children.
@@ -362,7 +363,9 @@ class Redrive(Op, msgspec.Struct):
             for_all = _is_for_all_groups(tx, letter)
             excluded = _excluded_groups(tx, letter, for_all=for_all)
             runs_job = job_group is None or job_group.id not in excluded
-            holder = job_queries.holder_of_same_key(tx.connection, letter.seq, self.prefetched)
+            holder = job_queries.holder_of_same_key(
+                tx.connection, letter.seq, self.prefetched, self.is_last
+            )
             if runs_job and holder is not None:
                 self.seqs.append(None)
                 self.skipped.append((letter.seq, holder))

@@ -96,6 +96,7 @@ class PutRows(Op, msgspec.Struct, eq=False):
     rows: Sequence[Row]
     #: See `unique_holder` and `replace_waiting`.
     prefetched: dict[int, bool] = {}
+    is_last: job_queries.IsLastAttempt | None = None
     is_leased: Callable[[int], bool] = lambda _: False
     seqs: list[int] = []
     stored: list[int] = []
@@ -114,7 +115,7 @@ class PutRows(Op, msgspec.Struct, eq=False):
             if known is None and (key := row.unique_key) and key != row.dedup_key:
                 if row.max_delay_ms is None:
                     known = unique.get(key) or job_queries.unique_holder(
-                        tx.connection, self.queue, key, self.prefetched
+                        tx.connection, self.queue, key, self.prefetched, self.is_last
                     )
                 else:
                     known = self._debounce(tx, row, flat if key in unique else [])
@@ -152,7 +153,7 @@ class PutRows(Op, msgspec.Struct, eq=False):
         if found := db.execute(DEDUP_FIND_IN_JOB_QUEUES, values).fetchall():
             return int(max(found)[0])
         for (queue,) in db.execute(QUEUES_WITH_UNIQUE_KEY, values).fetchall():
-            if holder := job_queries.unique_holder(db, queue, key, self.prefetched):
+            if holder := job_queries.unique_holder(db, queue, key, self.prefetched, self.is_last):
                 return holder
         return None
 
@@ -163,7 +164,9 @@ class PutRows(Op, msgspec.Struct, eq=False):
         if row.unique_key is None:
             return None
         if row.max_delay_ms is None:
-            return job_queries.unique_holder(db, queue, row.unique_key, self.prefetched)
+            return job_queries.unique_holder(
+                db, queue, row.unique_key, self.prefetched, self.is_last
+            )
         found = find_replaceable(db, queue, row, now, self.is_leased)
         return None if found is None else found[0]
 

@@ -139,6 +139,14 @@ SELECT m.seq, k.until_start,
 FROM (SELECT seq,until_start FROM job_key WHERE queue=? AND key=? ORDER BY seq DESC LIMIT 1) k
 {lookup("msg m", "m.seq=k.seq")} {_JOIN_GROUP} WHERE {_UNSETTLED}
 """
+_INTERRUPTED_ATTEMPT: Final = f"""
+SELECT d.attempt,d.crashes,m.max_attempts,m.body FROM msg m {_JOIN_GROUP}
+JOIN delivery d ON d.seq=m.seq AND d.grp=g.id
+WHERE m.seq=? AND d.outcome IN ({Outcome.CRASHED:d},{Outcome.TIMED_OUT:d})
+AND d.attempt=(SELECT max(attempt) FROM delivery WHERE seq=m.seq AND grp=g.id)
+"""
+#: See `QueueState.is_last_attempt`, which takes the columns of that query.
+IsLastAttempt = Callable[[int, int, int | None, bytes], bool]
 #: A debounced call replaces the `job_key.key` of its older calls with this prefix and its seq.
 NEWER: Final = ">"
 _SIBLINGS: Final = f"CASE WHEN substr(k.key,1,1)='{NEWER}' THEN k.key ELSE '{NEWER}'||k.seq END"
@@ -326,7 +334,11 @@ def failed_calls(db: Connection, seqs: list[int]) -> list[tuple[int, bytes]]:
 
 
 def unique_holder(
-    db: Connection, queue: int, key: str, prefetched: dict[int, bool] | None = None
+    db: Connection,
+    queue: int,
+    key: str,
+    prefetched: dict[int, bool] | None = None,
+    is_last: IsLastAttempt | None = None,
 ) -> int | None:
     """Return the unfinished job that holds a unique key.
 
@@ -339,7 +351,17 @@ def unique_holder(
     seq, until_start, is_free = row
     if until_start and journal.has_entries(db, seq):  # the job would not read its input again
         return None
-    return None if (prefetched or {}).get(seq, is_free) else int(seq)
+    if (prefetched or {}).get(seq, is_free) or (until_start and _cannot_restart(db, seq, is_last)):
+        return None
+    return int(seq)
+
+
+def _cannot_restart(db: Connection, seq: int, is_last: IsLastAttempt | None) -> bool:
+    """Return whether a job was interrupted, and only waits for the claim that dead-letters it."""
+    if journal.has_start_marker(db, seq):
+        return True
+    row = db.execute(_INTERRUPTED_ATTEMPT, (seq,)).fetchone()
+    return row is not None and is_last is not None and is_last(*row)
 
 
 def has_unique_keys(db: Connection, queue: int) -> bool:
@@ -352,7 +374,9 @@ def unique_keys(db: Connection, seqs: list[int]) -> dict[int, str]:
     return dict(db.execute(f"SELECT seq,key FROM job_key WHERE {among('seq')}", (str(seqs),)))
 
 
-def holder_of_same_key(db: Connection, seq: int, prefetched: dict[int, bool]) -> int | None:
+def holder_of_same_key(
+    db: Connection, seq: int, prefetched: dict[int, bool], is_last: IsLastAttempt | None = None
+) -> int | None:
     """Return the job whose unique key prevents a redrive of the failed job `seq`, if any."""
     row = db.execute("SELECT queue,key FROM job_key WHERE seq=?", (seq,)).fetchone()
     if row is None:
@@ -360,7 +384,7 @@ def holder_of_same_key(db: Connection, seq: int, prefetched: dict[int, bool]) ->
     queue, key = row
     if key.startswith(NEWER):
         return int(key.removeprefix(NEWER))
-    return unique_holder(db, queue, key, prefetched) or predecessors(db, [seq]).get(seq)
+    return unique_holder(db, queue, key, prefetched, is_last) or predecessors(db, [seq]).get(seq)
 
 
 def predecessors(db: Connection, seqs: list[int]) -> dict[int, int]:
