@@ -30,6 +30,7 @@ from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JobProgress
 from embedq.storage.rows import REDRIVEN_FROM
+from embedq.support.frozen_errors import PreserveError
 from embedq.workers import running_job
 
 if TYPE_CHECKING:
@@ -259,14 +260,14 @@ class JobContext:
 
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `embedq.step`, but also usable from threads that the job starts."""
-        with self._enclosing():
+        with PreserveError(self._enclosing()):
             return cast("R", _step(self, None, name, function, args, kwargs))
 
     async def astep(
         self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Async variant of `step`."""
-        with self._enclosing():
+        with PreserveError(self._enclosing()):
             return cast("R", await _astep(self, None, name, function, args, kwargs))
 
     @contextmanager
@@ -296,7 +297,7 @@ def _step(
         if (waits := context.waits).period is not None:
             waits.period.end_for_step(name, can_block=False)
         return StepCall(waits, name, function, policy).run(args, kwargs)
-    with _outside_a_job(context, name):
+    with PreserveError(_outside_a_job(context, name)):
         return _as_stored(name, function, function(*args, **kwargs))
 
 
@@ -319,7 +320,7 @@ async def _astep(
 
         call = AsyncStepCall(waits, context.scheduler(), name, function, policy)
         return await call.arun(args, kwargs)
-    with _outside_a_job(context, name):
+    with PreserveError(_outside_a_job(context, name)):
         value = function(*args, **kwargs)
         return _as_stored(name, function, await value if inspect.isawaitable(value) else value)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from threading import get_ident
 from types import CoroutineType
@@ -185,7 +186,8 @@ def _reject_arguments(delivery: Delivery[bytes], error: BaseException) -> None:
             write_fenced(delivery, backend.admin.job_save_cause, Cause(delivery.attempt))
             if is_permanent or delivery.attempt == delivery.lease.max_attempts:
                 raise PermanentFailure(_RESUMED_ARGUMENTS) from error
-            error.add_note(_RESUMED_ARGUMENTS)  # a validator can fail temporarily
+            with suppress(Exception):  # its class may forbid new attributes
+                error.add_note(_RESUMED_ARGUMENTS)  # a validator can fail temporarily
     if is_permanent:
         raise PermanentFailure("the arguments do not match the job's signature") from error
 

@@ -31,6 +31,7 @@ from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.workflows import WaitRecord
+from embedq.support.frozen_errors import PreserveError
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -400,7 +401,7 @@ async def asleep(
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:
     """Async variant of `continue_as`."""
     waits, scheduler = _current_waits("continue_as"), current_job().scheduler()
-    async with scheduler.operation(""):
+    async with PreserveError(scheduler.operation("")):
         await scheduler.call(partial(_continue_as, waits, call))
 
 
@@ -412,7 +413,7 @@ def _enter(waits: Waits, wait: _Wait[T]) -> T:
 
 async def _aenter(wait: _Wait[T]) -> T:
     scheduler = current_job().scheduler()
-    async with scheduler.operation(str(wait.request.name)):
+    async with PreserveError(scheduler.operation(str(wait.request.name))):
         return await scheduler.enter(wait.request, wait.children, wait.differs, wait.outcome)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -98,7 +98,6 @@ class MessageTracer:
         finally:
             context.detach(token)
 
-    @contextmanager
     def _span(
         self,
         operation: str,
@@ -106,8 +105,8 @@ class MessageTracer:
         kind: SpanKind,
         attributes: Mapping[str, str | int],
         links: Sequence[Link] = (),
-    ) -> Iterator[Span]:
-        with self._tracer.start_as_current_span(
+    ) -> AbstractContextManager[Span]:
+        return self._tracer.start_as_current_span(
             f"{operation} {queue}",
             kind=kind,
             attributes={
@@ -121,8 +120,7 @@ class MessageTracer:
             # OpenTelemetry would record the exception's text without redaction.
             record_exception=False,
             set_status_on_exception=False,
-        ) as span:
-            yield span
+        )
 
 
 def _with_context(draft: Draft, carrier: dict[str, str], limits: Limits) -> Draft:

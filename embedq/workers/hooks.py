@@ -8,12 +8,12 @@ import operator
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
     AbstractContextManager,
-    AsyncExitStack,
     ExitStack,
     asynccontextmanager,
     contextmanager,
     nullcontext,
 )
+from contextvars import ContextVar, copy_context
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
@@ -21,12 +21,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 import msgspec
 
 from embedq.errors import InvalidOption, short_repr
+from embedq.support.frozen_errors import PreserveError
 from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
-    from contextvars import ContextVar
-
     from embedq.propagation import Variables
     from embedq.workers.interrupts import Interrupts
 
@@ -81,6 +80,8 @@ class Hooks:
         #: Whether there are such functions or variables.
         self.encloses_handlers = False
         self._interrupts: Interrupts | None = None
+        #: The context variables that the start hooks have set.
+        self._start_values: dict[ContextVar[Any], object] = {}
 
     def on_worker_start(self, hook: _HookT, *, import_in_workers: bool = False) -> _HookT:
         """Register a function that each process calls before its first handler."""
@@ -193,21 +194,37 @@ class Hooks:
 
     def run_stop(self, run_async: HookRunner) -> None:
         """Call the stop hooks in reverse order, logging their exceptions."""
-        for hook in reversed(self._of_kind("on_worker_stop")):
-            with _log_failure(hook):
-                self._run(hook, run_async)
+        with self._start_context():
+            for hook in reversed(self._of_kind("on_worker_stop")):
+                with _log_failure(hook):
+                    self._run(hook, run_async)
 
     async def arun_stop(self, run_sync: HookRunner) -> None:
         """Async variant of `run_stop`."""
-        for hook in reversed(self._of_kind("on_worker_stop")):
-            with _log_failure(hook):
-                await self._arun(hook, run_sync)
+        with self._start_context():
+            for hook in reversed(self._of_kind("on_worker_stop")):
+                with _log_failure(hook):
+                    await self._arun(hook, run_sync)
 
     def _start_hooks(self) -> Iterator[Hook]:
-        called = 0
+        called, before = 0, copy_context()
         while called < len(hooks := self._of_kind("on_worker_start")):  # a hook may add another
             yield hooks[called]
             called += 1
+        self._start_values = {
+            variable: value
+            for variable, value in copy_context().items()
+            if variable not in before or before[variable] is not value
+        }
+
+    @contextmanager
+    def _start_context(self) -> Iterator[None]:
+        """Set the variables of the start hooks that are missing, as in another task or thread."""
+        values, self._start_values = self._start_values, {}
+        with ExitStack() as stack:
+            for variable in values.keys() - copy_context():
+                stack.callback(variable.reset, variable.set(values[variable]))
+            yield
 
     def _run(self, hook: Hook, run_async: HookRunner) -> None:
         if is_async(hook):
@@ -238,27 +255,44 @@ class Hooks:
 
     def call(self, handler: Callable[..., object], *arguments: object) -> object:
         """Call a `def` handler inside the synchronous `around_handler` hooks."""
-        result = None
-        with ExitStack() as stack:
-            for factory in self.around:
-                manager = factory()
-                if hasattr(manager, "__enter__") or not hasattr(manager, "__aenter__"):
-                    stack.enter_context(manager)
-            result = handler(*arguments)
-        return result  # noqa: RET504 - a hook may suppress the handler's exception
+        result: list[object] = [None]  # remains None if a hook suppresses the handler's exception
+        _call_inside(self.around, partial(handler, *arguments), result)
+        return result[0]
 
     async def acall(self, handler: Callable[..., Any], *arguments: object) -> object:
         """Await an `async def` handler inside all `around_handler` hooks."""
-        result: object = None
-        async with AsyncExitStack() as stack:
-            for factory in self.around:
-                manager = factory()
-                if hasattr(manager, "__aenter__"):
-                    await stack.enter_async_context(manager)
-                else:
-                    stack.enter_context(manager)
-            result = await handler(*arguments)
-        return result  # noqa: RET504
+        result: list[object] = [None]
+        await _await_inside(self.around, partial(handler, *arguments), result)
+        return result[0]
+
+
+def _call_inside(hooks: tuple[Hook, ...], handler: Hook, result: list[object]) -> None:
+    """Nest the hooks by recursion, because `ExitStack` fails if one raises a frozen error."""
+    if not hooks:
+        result[0] = handler()
+        return
+    manager = hooks[0]()
+    if hasattr(manager, "__enter__"):
+        manager = PreserveError(manager)
+    elif hasattr(manager, "__aenter__"):
+        manager = nullcontext()
+    with manager:
+        _call_inside(hooks[1:], handler, result)
+
+
+async def _await_inside(hooks: tuple[Hook, ...], handler: Hook, result: list[object]) -> None:
+    if not hooks:
+        result[0] = await handler()
+        return
+    manager = hooks[0]()
+    if hasattr(manager, "__aenter__"):
+        async with PreserveError(manager):
+            await _await_inside(hooks[1:], handler, result)
+        return
+    if hasattr(manager, "__enter__"):  # otherwise `with` raises TypeError
+        manager = PreserveError(manager)
+    with manager:
+        await _await_inside(hooks[1:], handler, result)
 
 
 @contextmanager

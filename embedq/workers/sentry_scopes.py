@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from types import ModuleType
 
+from embedq.support.frozen_errors import PreserveError
 from embedq.support.imports import imported_module
 
 
@@ -17,21 +17,16 @@ class SentryScopes:
         self._isolation = module.Scope.get_isolation_scope().fork()
         self._current = module.Scope.get_current_scope().fork()
 
-    @contextmanager
-    def use(self) -> Iterator[None]:
-        """Make these the active scopes in a block."""
-        module = self._module
-        with module.use_isolation_scope(self._isolation), module.use_scope(self._current):
-            yield
-
     def call(self, handler: Callable[..., object], *arguments: object) -> object:
         """Call a `def` handler in these scopes."""
-        with self.use():
+        isolation = self._module.use_isolation_scope(self._isolation)
+        with PreserveError(isolation), PreserveError(self._module.use_scope(self._current)):
             return handler(*arguments)
 
     async def acall(self, handler: Callable[..., Awaitable[object]], *arguments: object) -> object:
         """Await an `async def` handler in these scopes."""
-        with self.use():
+        isolation = self._module.use_isolation_scope(self._isolation)
+        with PreserveError(isolation), PreserveError(self._module.use_scope(self._current)):
             return await handler(*arguments)
 
 

@@ -247,3 +247,51 @@ def test_eager_sandbox_runs_no_job_during_the_start_hooks():
         shop.broker.on_worker_start(warm_up)
         asyncio.run(main())
     shop.check("start", "warmed", "work", "work", "stop")
+
+
+async def in_one_task(broker):
+    async with broker:
+        pass
+
+
+async def in_lifespan(broker):
+    async with broker.lifespan(None):
+        pass
+
+
+async def in_two_tasks(broker):
+    await asyncio.create_task(broker.__aenter__())
+    await broker.astop()
+
+
+@pytest.mark.parametrize("start_and_stop", [in_one_task, in_lifespan, in_two_tasks])
+@pytest.mark.parametrize("in_sandbox", [False, True])
+def test_stop_hooks_see_the_variables_of_start_hooks(request, start_and_stop, in_sandbox):
+    if in_sandbox:
+        request.getfixturevalue("embedq_sandbox")
+    broker, seen = Broker(":memory:"), []
+    broker.on_worker_stop(lambda: seen.append(setting.get()))
+
+    @broker.on_worker_start
+    async def connect():
+        setting.set("client")
+
+    @broker.on_worker_stop
+    async def close():
+        seen.append(setting.get())
+
+    asyncio.run(start_and_stop(broker))
+    assert seen == ["client", "client"]
+
+
+def test_stop_hook_sees_a_later_value_of_its_caller():
+    broker, seen = Broker(":memory:"), []
+    broker.on_worker_start(lambda: setting.set("first"))
+    broker.on_worker_stop(lambda: seen.append(setting.get()))
+
+    async def main():
+        async with broker:
+            setting.set("second")
+
+    asyncio.run(main())
+    assert seen == ["second"]

@@ -21,6 +21,7 @@ from embedq.jobs.workflows.unscheduled import Unscheduled
 from embedq.jobs.workflows.waits import Waits
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError
+from embedq.support.frozen_errors import PreserveError
 
 T = TypeVar("T")
 
@@ -60,7 +61,7 @@ class AsyncStepCall(StepCall):
 
     async def arun(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Async variant of `run`."""
-        async with self._scheduler.operation(str(self._name), is_step=True):
+        async with PreserveError(self._scheduler.operation(str(self._name), is_step=True)):
             with self._running:
                 self._reserve()
                 try:
