@@ -7,10 +7,12 @@ import a module that a message names.
 from __future__ import annotations
 
 import builtins
+import logging
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import cached_property
 from importlib import import_module
 from typing import Any, Final
 
@@ -19,10 +21,12 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
+from embedq.broker.features import Feature
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
+from embedq.jobs.at_most_once import record_start
 from embedq.jobs.context import current_job, delivery_token
 from embedq.jobs.encoding.values import UNTYPED
 from embedq.jobs.job import AnyJob, positional_names
@@ -33,6 +37,8 @@ from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 from embedq.workers.outcomes import PermanentFailure
 from embedq.workers.signature import inspect_signature
+
+_log = logging.getLogger("embedq.jobs")
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (
     settings.configured and "django_tasks" in settings.INSTALLED_APPS
@@ -46,6 +52,7 @@ _BaseTaskBackend: Any = import_module(f"{_PACKAGE}.backends.base").BaseTaskBacke
 _PRIORITY_HEADER: Final = "django-priority"
 _ENQUEUED_HEADER: Final = "django-enqueued-at"
 _RUN_AFTER_HEADER: Final = "django-run-after"
+_AT_MOST_ONCE_HEADER: Final = "django-at-most-once"
 _STATUSES: Final = {
     "running": "RUNNING",
     "suspended": "RUNNING",
@@ -73,6 +80,8 @@ _DEFAULT_RETRY: Final = _NoRetries(give_up_on=Exception)
 _lock = new_rlock()
 _tasks: dict[str, Any] = {}
 _functions: dict[str, Callable[..., object]] = {}
+#: Whether the backend that declared a task has `at_most_once`.
+_is_declared_once: dict[str, bool] = {}
 _jobs: dict[tuple[str, str], AnyJob] = {}
 
 
@@ -106,6 +115,10 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
     supports_get_result = True
     supports_priority = True
 
+    @cached_property
+    def _at_most_once(self) -> bool:
+        return any(value for key, value in self.options.items() if key.lower() == "at_most_once")
+
     def validate_task(self, task: Any) -> None:  # noqa: ANN401
         """Validate a task and declare its job. Django calls this whenever it creates a task."""
         super().validate_task(task)
@@ -114,6 +127,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
             redefined = name not in _tasks or _tasks[name].func is not task.func
             if redefined:
                 _tasks[name], _functions[name] = task, self._job_function(task)
+                _is_declared_once[name] = self._at_most_once
             # Another process can send the task to any of the queues with using(queue_name=...).
             for queue in sorted({*self.queues, task.queue_name}):
                 if redefined or (name, queue) not in _jobs:
@@ -122,6 +136,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
     def _declare(self, task: Any, queue: str) -> AnyJob:  # noqa: ANN401
         options: Any = {key.lower(): value for key, value in self.options.items()}
         options |= {"name": task.module_path, "queue": queue}
+        if self._at_most_once and not _is_declared_once[task.module_path]:
+            del options["at_most_once"]  # it would also apply to the calls of other backends
         if not options.get("at_most_once"):
             options.setdefault("retry", _DEFAULT_RETRY)
         try:
@@ -143,6 +159,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         self.validate_task(task)
         job = _jobs[task.module_path, task.queue_name]
         headers[_PRIORITY_HEADER] = str(int(task.priority))
+        if self._at_most_once and not _is_declared_once[task.module_path]:
+            headers[_AT_MOST_ONCE_HEADER] = "1"
         if task.run_after is not None:
             headers[_RUN_AFTER_HEADER] = task.run_after.isoformat()
             job = job.using(at=task.run_after.timestamp())
@@ -151,6 +169,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
     def _job_function(self, task: Any) -> Callable[..., object]:  # noqa: ANN401
         def run(*args: object, **kwargs: object) -> object:
             result = self.get_result(current_job().id or "", use_outbox_id=True)
+            _apply_at_most_once(task, is_declared=self._at_most_once)
             _signals.task_started.send(type(self), task_result=result)
             context = [_base.TaskContext(task_result=result)] if task.takes_context else []
             try:
@@ -259,6 +278,24 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         )
         object.__setattr__(result, "_return_value", from_json(status.result))
         return result
+
+
+def _apply_at_most_once(task: Any, *, is_declared: bool) -> None:  # noqa: ANN401
+    """Commit the start marker if the call needs one, although its job lacks the option."""
+    delivery = current_job()._delivery  # noqa: SLF001
+    if delivery is None or delivery.lease.has_start_marker:
+        return
+    if not is_declared and _AT_MOST_ONCE_HEADER not in delivery.headers:
+        return
+    if delivery.backend.supports(Feature.AT_MOST_ONCE):
+        record_start(delivery)
+    else:
+        _log.warning(
+            "task %s (%s) can be repeated, because the host does not support at_most_once; "
+            "upgrade the host to embedq 0.8.0 or later",
+            task.module_path,
+            delivery.id,
+        )
 
 
 def _check_size(value: object) -> None:

@@ -1,6 +1,7 @@
 """The django.tasks backend in a real project: Django 6 if installed, or else the backport."""
 
 import os
+import subprocess
 import sys
 from importlib.metadata import version
 
@@ -18,10 +19,12 @@ TASKS = {"default": {
     "QUEUES": ["default", "mail"],
     "OPTIONS": %r,
 }}
+for alias, options in {"once": {"AT_MOST_ONCE": True}, "plain": {}}.items():
+    TASKS[alias] = {**TASKS["default"], "QUEUES": ["default", alias], "OPTIONS": options}
 """
 
 TASKS = """
-import logging, time
+import logging, os, time
 from django.tasks import task
 from embedq import current_job
 
@@ -52,6 +55,11 @@ def show(*args, **kwargs):
 @task
 def too_large():
     return "x" * (2 << 20)
+
+@task
+def exit_in_first_attempt():
+    if current_job().attempt == 1:
+        os._exit(1)
 
 class Abort(BaseException):
     pass
@@ -330,3 +338,78 @@ assert (crashed.status, crashed.attempts, other.return_value) == ("FAILED", 1, 2
 @pytest.mark.slow
 def test_at_most_once_is_an_option_of_the_backend(tmp_path):
     run_project(tmp_path, AT_MOST_ONCE, {"at_most_once": True})
+
+
+OTHER_BACKEND = """
+import django
+django.setup()
+from embedq.contrib.django import broker
+from embedq.testing import Sandbox
+from shop.tasks import echo
+
+with Sandbox() as sandbox:
+    for backend, status in %r.items():
+        result = echo.using(backend=backend).enqueue(1)
+        sandbox.crash()
+        sandbox.run_until_idle()
+        result.refresh()
+        assert result.status == status, result
+    result = echo.using(backend="once").enqueue(2)
+    assert broker.get_job(result.id).result() == 2
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_declared", "others"), [(False, "SUCCESSFUL"), (True, "FAILED")])
+def test_either_backend_selects_at_most_once(tmp_path, is_declared, others):
+    statuses = {"once": "FAILED", "default": others, "plain": others}
+    run_project(tmp_path, OTHER_BACKEND % statuses, {"at_most_once": is_declared})
+
+
+KILLED_WORKER = """
+import django, subprocess, sys
+django.setup()
+from shop.tasks import exit_in_first_attempt as task
+
+results = [task.using(backend="once").enqueue(), task.enqueue()]
+subprocess.run([sys.executable, "-m", "django", "runconsumers", "--burst"])
+for result in results:
+    result.refresh()
+assert [(each.status, each.attempts) for each in results] == [("FAILED", 1), ("SUCCESSFUL", 2)]
+"""
+
+
+@pytest.mark.slow
+def test_at_most_once_of_the_enqueuing_backend_reaches_another_process(tmp_path):
+    run_project(tmp_path, KILLED_WORKER, {"pool": "process", "concurrency": 1})
+
+
+OLDER_HOST = """
+import django, unittest
+django.setup()
+from embedq.contrib.django import broker
+from shop import tasks
+
+backend = %r
+for each in vars(tasks).values():
+    if isinstance(each, type(tasks.echo)):
+        each.using(backend=backend)  # A worker does not start if any job has the option.
+result = tasks.echo.using(backend=backend).enqueue(7)
+with unittest.TestCase().assertLogs("embedq.jobs", "WARNING") as logs, broker:
+    assert broker.get_job(result.id).result(120) == 7
+assert sum("at_most_once" in line for line in logs.output) == 1
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_declared", "backend"), [(False, "once"), (True, "plain")])
+def test_other_backend_warns_with_an_older_host(tmp_path, release_envs, is_declared, backend):
+    code = "import embedq; embedq.Broker('q.db').start(); print('ready', flush=True); input()"
+    command, env = [sys.executable, "-c", code], release_envs["0.7.0"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=tmp_path, env=env, **pipes) as host:
+        try:
+            processes.lines_until(host, "ready")
+            run_project(tmp_path, OLDER_HOST % backend, {"at_most_once": is_declared})
+        finally:
+            processes.kill(host)
