@@ -192,3 +192,42 @@ def test_pytest_django_gives_workers_the_databases_that_the_test_may_use(project
     command = [sys.executable, "-m", "pytest", "--ds=settings", "test_shop.py"]
     done = run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+SANDBOX_TESTS = """
+import pytest
+from django.db import connection
+from embedq import JobFailed
+from shop.tasks import broker
+
+@broker.job
+def query():
+    connection.cursor().execute("CREATE TEMP TABLE scratch(n)")
+
+@broker.job
+def plain():
+    return 7
+
+@broker.job
+async def awaited():
+    return 7
+
+@pytest.mark.django_db(transaction=True)
+def test_each_job_has_a_new_connection(embedq_sandbox):
+    query.enqueue().result()
+    query.enqueue().result()
+
+def test_unmarked(embedq_sandbox, django_db_setup, django_db_blocker):
+    with django_db_blocker.unblock():
+        connection.ensure_connection()
+    assert plain.enqueue().result() == awaited.enqueue().result() == 7
+    with pytest.raises(JobFailed, match="Database access not allowed"):
+        query.enqueue().result()
+"""
+
+
+def test_cleanup_skips_only_the_connections_that_pytest_django_blocks(project):
+    (project / "test_shop.py").write_text(SANDBOX_TESTS)
+    command = [sys.executable, "-m", "pytest", "--ds=settings", "test_shop.py"]
+    done = run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

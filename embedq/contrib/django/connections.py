@@ -35,7 +35,12 @@ def _idle_connections() -> list[Any]:
 def _close_old_connections() -> None:
     for connection in _idle_connections():
         connection.queries_log.clear()
-        connection.close_if_unusable_or_obsolete()
+        try:
+            connection.close_if_unusable_or_obsolete()
+        except RuntimeError:
+            # pytest-django replaces this method in a test that may not use the database.
+            if not connection.ensure_connection.__module__.startswith("pytest_django."):
+                raise
 
 
 def _close_connections() -> None:
