@@ -10,9 +10,11 @@ from embedq.workers.worker_context import EXIT_UNGUARDED
 
 
 def imported_urlconf() -> str | None:
-    """Return `ROOT_URLCONF` if this process has imported that module or is importing it."""
+    """Return `ROOT_URLCONF` if workers may import it, and this process has begun to do so."""
     conf = imported_module("django.conf")
     if conf is None or not conf.settings.configured:
+        return None
+    if not getattr(conf.settings, "EMBEDQ_IMPORT_URLCONF", True):
         return None
     name = getattr(conf.settings, "ROOT_URLCONF", None)
     if isinstance(name, str) and (is_importing(name) or imported_module(name)):

@@ -44,8 +44,9 @@ broker.stop()
 def run_project(tmp_path, monkeypatch):
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
 
-    def run_project(urls, imports="import urls"):
-        for name, text in {"settings": SETTINGS, "jobs": JOBS, "urls": URLS + urls}.items():
+    def run_project(urls, imports="import urls", settings=""):
+        files = {"settings": SETTINGS + settings, "jobs": JOBS, "urls": URLS + urls}
+        for name, text in files.items():
             (tmp_path / f"{name}.py").write_text(text)
         command = [sys.executable, "-W", "error", "-c", MAIN.format(imports=imports)]
         result = run(command, cwd=tmp_path, capture_output=True, text=True)
@@ -58,6 +59,10 @@ def run_project(tmp_path, monkeypatch):
 @pytest.mark.parametrize("urls", ["", "broker.start()"])
 def test_worker_imports_the_urlconf(run_project, urls):
     assert run_project(urls) == ("True 1", "")
+
+
+def test_setting_disables_the_import(run_project):
+    assert run_project("", settings="EMBEDQ_IMPORT_URLCONF = False") == ("False 1", "")
 
 
 def test_hook_in_the_urlconf_does_not_run_in_a_worker(run_project):
