@@ -8,7 +8,7 @@ import random
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Literal, NoReturn
+from typing import Any, Literal, NoReturn
 
 from embedq.app.broker import Broker
 from embedq.broker.dispositions import RELEASED, Disposition, Nack, Rejected, Released, Suspended
@@ -21,7 +21,7 @@ from embedq.errors import GroupNotFound
 from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.propagation import context_without
-from embedq.testing.loops import AsyncCall, HandlerResult, Steps, call_sync
+from embedq.testing.loops import POSTPONES_JOBS, AsyncCall, HandlerResult, Steps, call_sync
 from embedq.testing.worker_hooks import WorkerHooks
 from embedq.workers.claims import key_tails
 from embedq.workers.invocation import Invocation, Settlements
@@ -29,8 +29,6 @@ from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
 
 AttemptOutcome = Literal["acked", "retry", "dead", "released", "suspended", "crashed"]
-#: True in a job. An eager sandbox runs what the job enqueues after it has ended.
-POSTPONES_JOBS: Final = contextvars.ContextVar("embedq_postpones_jobs", default=False)
 
 
 class Crash(BaseException):

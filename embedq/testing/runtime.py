@@ -12,8 +12,8 @@ from embedq.app.runtime import Runtime
 from embedq.app.settings import Settings
 from embedq.clock import Clock
 from embedq.limits import Limits
-from embedq.testing.consumer import POSTPONES_JOBS
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
+from embedq.testing.loops import POSTPONES_JOBS
 from embedq.testing.worker_hooks import WorkerHooks
 from embedq.workers.hooks import Hooks
 from embedq.workers.manager import ConsumerManager

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from functools import partial
 
-from embedq.testing.loops import BLOCKED_LOOPS, AsyncCall, Steps, call_sync
+from embedq.testing.loops import BLOCKED_LOOPS, POSTPONES_JOBS, AsyncCall, Steps, call_sync
 from embedq.workers.hook_loops import (
     HookCall,
     apply_outcome,
@@ -41,7 +41,11 @@ class WorkerHooks:
         if self._is_started and (self.loop is None or not is_async):
             return True
         if not self._hooks.uses_loop:
-            call_sync(partial(self._hooks.run_start, self._run_hook))
+            token = POSTPONES_JOBS.set(True)
+            try:
+                call_sync(partial(self._hooks.run_start, self._run_hook))
+            finally:
+                POSTPONES_JOBS.reset(token)
             self._mark_started()
             return True
         outcome = yield AsyncCall(partial(outcome_of, self.astart), loop or self.loop)

@@ -184,3 +184,19 @@ def test_def_job_that_waits_for_the_blocked_loop_fails_instead_of_hanging(app, e
             return await embedq_sandbox.arun_until_idle()
 
     assert isinstance(asyncio.run(main())[0].error, UsageError)
+
+
+@pytest.mark.parametrize("enqueue", [None, eager_enqueue, eager_aenqueue])
+def test_jobs_of_a_start_hook_run_after_the_hooks(app, embedq_sandbox, enqueue):
+    runs = []
+    job = app.job(lambda name="test": runs.append(name), name="work")
+    app.on_worker_start(lambda: job.enqueue("warm"))
+    app.on_worker_start(lambda: runs.append("hook"))
+    embedq_sandbox.eager = True
+    if enqueue is None:
+        job.enqueue()
+    else:
+        asyncio.run(enqueue(job, embedq_sandbox))
+    assert runs == ["hook", "test", "warm"]
+    job.enqueue("later")
+    assert runs[3:] == ["later"]
