@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -25,7 +26,9 @@ class PreserveError(Generic[T]):
     def __enter__(self) -> T:
         return self._manager.__enter__()  # type: ignore[no-any-return]
 
-    def __exit__(self, kind: object, error: BaseException | None, frames: Any) -> Any:  # noqa: ANN401
+    def __exit__(
+        self, kind: object, error: BaseException | None, frames: TracebackType | None
+    ) -> Any:  # noqa: ANN401
         try:
             return self._manager.__exit__(kind, error, frames)
         except Exception as failure:
@@ -37,7 +40,9 @@ class PreserveError(Generic[T]):
     async def __aenter__(self) -> T:
         return await self._manager.__aenter__()  # type: ignore[no-any-return]
 
-    async def __aexit__(self, kind: object, error: BaseException | None, frames: Any) -> Any:  # noqa: ANN401
+    async def __aexit__(
+        self, kind: object, error: BaseException | None, frames: TracebackType | None
+    ) -> Any:  # noqa: ANN401
         try:
             return await self._manager.__aexit__(kind, error, frames)
         except Exception as failure:
