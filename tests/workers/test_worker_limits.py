@@ -68,7 +68,9 @@ def test_no_call_starts_beyond_a_limit(tmp_path, options, is_async, per_process,
 
 def test_pool_warns_once_if_its_workers_start_above_max_rss(tmp_path, caplog):
     source = """
-@broker.queue("jobs").consumer(pool="process", concurrency=2, max_rss="1MiB")
+model = b"x" * (32 << 20) if is_worker() else b""
+
+@broker.queue("jobs").consumer(pool="process", concurrency=2, max_rss="32MiB")
 def work():
     note(os.getpid())
 """
@@ -79,7 +81,7 @@ def work():
     (warning,) = [each for each in caplog.records if "max_rss" in each.getMessage()]
     assert warning.levelname == "WARNING"
     used, limit = map(float, re.findall(r"([\d.]+) MiB", warning.getMessage()))
-    assert used > limit == 1
+    assert used > limit == 32
 
 
 def test_batch_that_reaches_the_limit_is_the_last(tmp_path):
