@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
@@ -12,6 +13,7 @@ from embedq import (
     Broker,
     Delivery,
     JobCancelled,
+    JobFailed,
     current_job,
     step,
     wait_for,
@@ -19,7 +21,7 @@ from embedq import (
 from embedq.spark import cancel_job
 from tests.polling import wait_until
 from tests.spark import stopped_writes
-from tests.spark.handlers import ONCE, WAIT_S, in_new_thread
+from tests.spark.handlers import ONCE, WAIT_S, declare, in_new_thread
 from tests.spark.stopped_writes import OLD, database, ids, in_call, is_refused
 
 
@@ -228,3 +230,20 @@ def test_compensation_writes(spark, path, table):
         handle.cancel(cleanup=True)
         wait_until(lambda: handle.status().state == "cancelled", WAIT_S)
     assert table.ids() == [100]
+
+
+@dataclass(frozen=True)
+class Declined(Exception):
+    code: int
+
+
+def test_frozen_error_keeps_its_type_in_a_call_and_its_pool(spark, path):
+    def fail():
+        raise Declined(spark.range(1).count())
+
+    with Broker(path) as broker, ThreadPoolExecutor(1) as pool:
+        run = declare(broker, lambda: spark)
+        with pytest.raises(JobFailed) as failure:
+            run(lambda _: pool.submit(fail).result())
+    assert "Declined" in str(failure.value)
+    assert "FrozenInstanceError" not in str(failure.value)

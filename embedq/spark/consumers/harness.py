@@ -8,7 +8,7 @@ import re
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.backend import Backend
@@ -31,6 +31,7 @@ from embedq.spark.consumers.provider import SessionProvider, SessionUnavailable,
 from embedq.spark.consumers.scope import Scope, activated, fenced
 from embedq.spark.dependencies import require
 from embedq.spark.sessions import is_alive, is_connect
+from embedq.support.frozen_errors import PreserveError
 from embedq.support.locks import new_rlock
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.outcomes import describe_error
@@ -255,10 +256,7 @@ class SparkHarness:
         # The fence includes `_settle`, which still cancels the jobs of the handler's threads.
         with fenced(scope, WriteFence(session, job.labels.tag, supervisor.stop_reason)):
             try:
-                # `closing` hides the exception from `contextmanager`; see `scope._in_scope`.
-                with closing(ExitStack()) as stack:
-                    stack.enter_context(job.track())
-                    stack.enter_context(activated(scope, session))
+                with PreserveError(job.track()), PreserveError(activated(scope, session)):
                     has_started = True
                     value = handler()
             except BaseException as error:  # noqa: BLE001 - any exception fails the message
