@@ -92,7 +92,8 @@ def port(job_folder):
 
 def abort_later(handle, number, delay_s):
     wait_until((folder() / f"started.{number}").exists)
-    time.sleep(delay_s)
+    with suppress(TimeoutError):
+        handle.result(delay_s)  # selects the moment of the abort
     handle.cancel(force=True)
 
 
