@@ -80,8 +80,6 @@ _DEFAULT_RETRY: Final = _NoRetries(give_up_on=Exception)
 _lock = new_rlock()
 _tasks: dict[str, Any] = {}
 _functions: dict[str, Callable[..., object]] = {}
-#: Whether the backend that declared a task has `at_most_once`.
-_is_declared_once: dict[str, bool] = {}
 _jobs: dict[tuple[str, str], AnyJob] = {}
 
 
@@ -127,7 +125,6 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
             redefined = name not in _tasks or _tasks[name].func is not task.func
             if redefined:
                 _tasks[name], _functions[name] = task, self._job_function(task)
-                _is_declared_once[name] = self._at_most_once
             # Another process can send the task to any of the queues with using(queue_name=...).
             for queue in sorted({*self.queues, task.queue_name}):
                 if redefined or (name, queue) not in _jobs:
@@ -136,8 +133,6 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
     def _declare(self, task: Any, queue: str) -> AnyJob:  # noqa: ANN401
         options: Any = {key.lower(): value for key, value in self.options.items()}
         options |= {"name": task.module_path, "queue": queue}
-        if self._at_most_once and not _is_declared_once[task.module_path]:
-            del options["at_most_once"]  # it would also apply to the calls of other backends
         if not options.get("at_most_once"):
             options.setdefault("retry", _DEFAULT_RETRY)
         try:
@@ -159,7 +154,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         self.validate_task(task)
         job = _jobs[task.module_path, task.queue_name]
         headers[_PRIORITY_HEADER] = str(int(task.priority))
-        if self._at_most_once and not _is_declared_once[task.module_path]:
+        if self._at_most_once and _tasks[task.module_path].backend != self.alias:
             headers[_AT_MOST_ONCE_HEADER] = "1"
         if task.run_after is not None:
             headers[_RUN_AFTER_HEADER] = task.run_after.isoformat()

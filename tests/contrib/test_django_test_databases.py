@@ -197,6 +197,7 @@ def test_pytest_django_gives_workers_the_databases_that_the_test_may_use(project
 SANDBOX_TESTS = """
 import pytest
 from django.db import connection
+from django.test import SimpleTestCase
 from embedq import JobFailed
 from shop.tasks import broker
 
@@ -223,6 +224,11 @@ def test_unmarked(embedq_sandbox, django_db_setup, django_db_blocker):
     assert plain.enqueue().result() == awaited.enqueue().result() == 7
     with pytest.raises(JobFailed, match="Database access not allowed"):
         query.enqueue().result()
+
+@pytest.mark.usefixtures("embedq_sandbox")
+class TestWithoutDatabase(SimpleTestCase):
+    def test_job(self):
+        assert plain.enqueue().result() == 7
 """
 
 

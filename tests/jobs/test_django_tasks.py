@@ -19,8 +19,9 @@ TASKS = {"default": {
     "QUEUES": ["default", "mail"],
     "OPTIONS": %r,
 }}
-for alias, options in {"once": {"AT_MOST_ONCE": True}, "plain": {}}.items():
-    TASKS[alias] = {**TASKS["default"], "QUEUES": ["default", alias], "OPTIONS": options}
+TASKS["once"] = {**TASKS["default"], "OPTIONS": {"AT_MOST_ONCE": True}}
+TASKS["payments"] = {**TASKS["once"], "QUEUES": ["payments"]}
+TASKS["plain"] = {**TASKS["default"], "QUEUES": ["default", "plain"], "OPTIONS": {}}
 """
 
 TASKS = """
@@ -364,6 +365,27 @@ with Sandbox() as sandbox:
 def test_either_backend_selects_at_most_once(tmp_path, is_declared, others):
     statuses = {"once": "FAILED", "default": others, "plain": others}
     run_project(tmp_path, OTHER_BACKEND % statuses, {"at_most_once": is_declared})
+
+
+OWN_QUEUE = """
+import django
+django.setup()
+from embedq.contrib.django import broker
+from embedq.testing import Sandbox
+from shop.tasks import echo
+
+echo.using(backend="payments", queue_name="payments")
+with Sandbox() as sandbox:
+    stored = broker.queue("payments", bytes).put(b'{"job":"shop.tasks.echo","args":[1]}')
+    sandbox.crash()
+    sandbox.run_until_idle()
+    assert "at_most_once" in broker.get_job(stored.id).status().reason
+"""
+
+
+@pytest.mark.slow
+def test_queue_of_an_at_most_once_backend_covers_calls_without_the_header(tmp_path):
+    run_project(tmp_path, OWN_QUEUE, {})
 
 
 KILLED_WORKER = """

@@ -1,5 +1,6 @@
 """Database connection cleanup around handlers, equivalent to Django's around requests."""
 
+import traceback
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
@@ -37,9 +38,10 @@ def _close_old_connections() -> None:
         connection.queries_log.clear()
         try:
             connection.close_if_unusable_or_obsolete()
-        except RuntimeError:
-            # pytest-django replaces this method in a test that may not use the database.
-            if not connection.ensure_connection.__module__.startswith("pytest_django."):
+        except RuntimeError as error:
+            # pytest-django raises it in a test that may not use the database.
+            frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+            if frame.f_globals.get("__package__") != "pytest_django":
                 raise
 
 
