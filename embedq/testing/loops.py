@@ -15,7 +15,7 @@ T = TypeVar("T")
 #: The event loops that cannot proceed until the current code has returned.
 BLOCKED_LOOPS: Final[ContextVar[tuple[object, ...]]] = ContextVar("embedq_loops", default=())
 #: True in a job or start hook. An eager sandbox runs what it enqueues after it has ended.
-POSTPONES_JOBS: Final = ContextVar("embedq_postpones_jobs", default=False)
+POSTPONES_JOBS: Final[ContextVar[object]] = ContextVar("embedq_postpones_jobs", default=False)
 HandlerResult = tuple[Any, BaseException | None]
 
 

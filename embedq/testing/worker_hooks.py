@@ -41,10 +41,12 @@ class WorkerHooks:
         if self._is_started and (self.loop is None or not is_async):
             return True
         if not self._hooks.uses_loop:
-            token = POSTPONES_JOBS.set(True)
+            is_running = [True]  # mutable, because a hook can keep a copy of the context
+            token = POSTPONES_JOBS.set(is_running)
             try:
                 call_sync(partial(self._hooks.run_start, self._run_hook))
             finally:
+                is_running.clear()
                 POSTPONES_JOBS.reset(token)
             self._mark_started()
             return True

@@ -1,6 +1,7 @@
 """The threads and event loops on which a sandbox calls handlers when its caller is a coroutine."""
 
 import asyncio
+import contextvars
 import sqlite3
 import threading
 from contextlib import closing
@@ -200,3 +201,11 @@ def test_jobs_of_a_start_hook_run_after_the_hooks(app, embedq_sandbox, enqueue):
     assert runs == ["hook", "test", "warm"]
     job.enqueue("later")
     assert runs[3:] == ["later"]
+
+
+def test_context_that_a_start_hook_has_copied_is_eager_afterwards(app, embedq_sandbox):
+    contexts, job = [], app.job(lambda: None, name="work")
+    app.on_worker_start(lambda: contexts.append(contextvars.copy_context()))
+    embedq_sandbox.eager = True
+    job.enqueue()
+    assert contexts[0].run(job.enqueue).status().state == "succeeded"
