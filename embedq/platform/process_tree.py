@@ -53,12 +53,13 @@ def kill_after(pids: set[int], seconds: float) -> None:
     kill_trees(pids)
 
 
-def terminate_trees(ages_s: Mapping[int, float]) -> None:
-    """Send SIGTERM and then SIGKILL to processes and their descendants.
+def still_running(ages_s: Mapping[int, float]) -> set[int]:
+    """Select the live processes, given an earlier age of each. A younger one has reused the id."""
+    return {each.pid for each in process_table() if each.age_s >= ages_s.get(each.pid, math.inf)}
 
-    `ages_s` has an earlier age of each process. A younger process has only reused its id.
-    """
-    roots = {each.pid for each in process_table() if each.age_s >= ages_s.get(each.pid, math.inf)}
+
+def terminate_trees(roots: set[int]) -> None:
+    """Send SIGTERM and then SIGKILL to processes and their descendants."""
     if roots:
         pids = roots | descendants(roots)
         send_signal(pids, signal.SIGTERM)
@@ -77,7 +78,7 @@ class SubprocessCleanup:
         self._terminated: set[int] = set()
 
     def preexisting_ages(self) -> dict[int, float]:
-        """Return the remaining subprocesses that precede all attempts, for `terminate_trees`."""
+        """Return the remaining subprocesses that precede all attempts, for `still_running`."""
         pids = self._preexisting & descendants([os.getpid()])
         return {each.pid: each.age_s for each in process_table() if each.pid in pids}
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import Ack, Nack, Rejected
+from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected
+from embedq.decisions import Retry
 from embedq.errors import EmbedqError
 from embedq.workers.invocation import Invocation, Settlements
 
@@ -36,11 +37,19 @@ class ReplacementPolicy:
         # `settlements` omits the deliveries that the handler has settled itself.
         outcomes = [each.disposition for each in invocation.deliveries if each.settled]
         outcomes += [outcome for _, outcome in settlements]
-        has_raised = invocation.error is not None
-        if has_raised or any(isinstance(each, Nack | Rejected) for each in outcomes):
+        if _has_failed(invocation.error, outcomes):
             self.reason = "a failure that followed an interrupted call"
         elif all(isinstance(each, Ack) for each in outcomes):
             self.interrupted.discard(invocation.route.job)
+
+
+def _has_failed(error: BaseException | None, outcomes: list[Disposition]) -> bool:
+    """A retry without an error is no failure: a job that polls must keep its caches."""
+    if any(isinstance(each, Rejected) for each in outcomes):
+        return True
+    if isinstance(error, Retry):
+        return error.__cause__ is not None or error.__context__ is not None
+    return error is not None or any(isinstance(each, Nack) and each.error for each in outcomes)
 
 
 def has_ended_before_abort(backend: Backend, invocation: Invocation) -> bool:

@@ -22,7 +22,7 @@ from embedq.ipc.protocol import (
     WorkerExit,
 )
 from embedq.platform.pipes import byte_pipe
-from embedq.platform.process_tree import descendants, terminate_trees
+from embedq.platform.process_tree import descendants
 from embedq.platform.processes import (
     exit_status,
     has_ended,
@@ -103,7 +103,7 @@ class WorkerHandle:
         #: Whether it exits because of an interruption, as `ReplacementPolicy` has decided.
         self.is_replaced = False
         self.has_run_stop_hooks = False
-        self._startup_subprocesses: dict[int, float] = {}
+        self.startup_subprocesses: dict[int, float] = {}
         self._config = config
         self._monotonic = monotonic
         self._report_kill = report_kill
@@ -149,16 +149,7 @@ class WorkerHandle:
     def on_replace(self, startup_subprocesses: dict[int, float]) -> None:
         """Record that the worker exits because of an interruption."""
         self.is_replaced = True
-        self._startup_subprocesses = startup_subprocesses
-
-    def end_startup_subprocesses(self) -> None:
-        """End the subprocesses of a replaced worker's start-up, which its successor repeats.
-
-        The worker cannot do that: its `atexit` functions may need them, and it may never exit.
-        """
-        subprocesses, self._startup_subprocesses = self._startup_subprocesses, {}
-        if subprocesses:
-            terminate_trees(subprocesses)
+        self.startup_subprocesses = startup_subprocesses
 
     def stop(self) -> None:
         """Ask the worker to exit after its current message."""

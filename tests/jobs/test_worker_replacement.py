@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 import embedq
-from embedq import Batch, Broker, Delivery, Reject, RetryPolicy, StaleLease, current_job
+from embedq import Batch, Broker, Delivery, Reject, Retry, RetryPolicy, StaleLease, current_job
 from embedq.platform.processes import has_exited
 from embedq.workers import process_pool, worker_handle
 from embedq.workers.cancellation_watch import CancellationWatch
@@ -28,6 +28,12 @@ import os, signal, sys, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 while os.path.exists(sys.argv[1]):
     time.sleep(0.05)
+"""
+PIPE_READER = """
+import pathlib, sys, time
+text = sys.stdin.read()
+time.sleep(0.5)
+pathlib.Path(sys.argv[1]).write_text(text)
 """
 
 
@@ -58,6 +64,10 @@ def work(how: str):
         raise ValueError(how)
     elif how == "reject":
         raise Reject(how)
+    elif how == "poll" and current_job().attempt == 1:
+        raise Retry(0)
+    elif how == "reconnect" and current_job().attempt == 1:
+        raise Retry(0) from ConnectionError()
     elif how == "suspend":
         embedq.sleep("pause", "1h")
     elif how == "launch":
@@ -113,6 +123,10 @@ def on_start():
     note("hooks", f"start with {count_tools()} tools")
     start_tool("shared tools")
     atexit.register(lambda: note("hooks", f"exit with {count_tools()} tools"))
+    if notes("needs pipe"):
+        reader, writer = os.pipe()  # The writer is closed when the worker exits.
+        subprocess.Popen([sys.executable, "-Sc", PIPE_READER, folder() / "piped"], stdin=reader)
+        os.write(writer, b"7")
     if notes("needs thread"):
         threading.Thread(target=wait_for, args=["finish"]).start()
 
@@ -139,6 +153,7 @@ def start(job_folder, monkeypatch):
     """A function that starts a broker, and returns it and its jobs. No worker may crash."""
     for name in ("ESCALATION_S", "EXIT_S"):  # A slow machine must not cause a replacement.
         monkeypatch.setattr(worker_handle, name, TIMEOUT_S)
+    monkeypatch.setattr(process_pool, "_SUBPROCESS_EXIT_S", 0.1)
     deaths = []
     note("running")
     with ExitStack() as stack:
@@ -199,6 +214,14 @@ def test_only_a_failure_before_the_next_success_replaces_after_a_timeout(start):
             jobs[name].using(timeout=0.1 if how == "block" else None).enqueue(how)
         previous, pid = pid, next_pid(jobs)
         assert (pid != previous) == is_replaced, calls
+
+
+def test_retry_after_a_timeout_is_a_failure_only_if_it_has_a_cause(start):
+    _, jobs = start(retry=RetryPolicy(2))
+    pid = next_pid(jobs)
+    jobs["work"].using(timeout=0.1, max_attempts=1).enqueue("block")
+    assert jobs["other"].enqueue("poll").result(TIMEOUT_S) == pid
+    assert jobs["other"].enqueue("reconnect").result(TIMEOUT_S) != pid
 
 
 @pytest.mark.parametrize("options", [{"handler": consume}, {"handler": consume_batch, "batch": 1}])
@@ -275,6 +298,15 @@ def test_replacement_ends_only_the_subprocesses_of_the_start_up(start):
     first = ["start with 0 tools", "stop with 1 tools", "exit with 1 tools"]
     assert notes("hooks") == [*first, "start with 0 tools"]
     assert not has_exited(wait_for("launched"))
+
+
+def test_subprocess_of_the_start_up_can_finish_its_input(start, monkeypatch):
+    monkeypatch.setattr(process_pool, "_SUBPROCESS_EXIT_S", TIMEOUT_S)
+    note("may stop")
+    note("needs pipe")
+    _, jobs = start(has_hooks=True)
+    abort(jobs["work"].enqueue("block"))
+    assert wait_for("piped") == 7
 
 
 def test_ignored_abort_also_ends_the_subprocesses_of_the_start_up(start, monkeypatch):
