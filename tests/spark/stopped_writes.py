@@ -160,12 +160,22 @@ def check_swaps_during_cancellation(spark, folder):
     from embedq.spark.consumers.monitor import MONITOR
 
     def swap():
-        for _ in range(5):
+        for number in range(5):
             spark.sql("ALTER TABLE orders RENAME TO orders_old")
-            spark.sql("CREATE TABLE orders (id long) USING parquet")
+            spark.sql(f"ALTER TABLE new{number} RENAME TO orders")
             spark.sql("DROP TABLE orders_old")
 
     def call(stop):
+        tags, send = [], spark.client.execute_command
+
+        def record_tags(*arguments):
+            tags.append(len(spark.getTags()))
+            return send(*arguments)
+
+        with patch.object(spark.client, "execute_command", record_tags):
+            for number in range(5):
+                spark.sql(f"CREATE TABLE new{number} (id long) USING parquet")
+        assert tags == [1] * 5  # the inference of a schema must be cancellable
         stop()
         with ThreadPoolExecutor(1) as pool:
             swapped = pool.submit(swap)

@@ -23,7 +23,7 @@ from embedq.spark.consumers.sql_text import NAME, QUOTED, Name, Statement, parse
 class Effect(Enum):
     """What a command does to stored data."""
 
-    #: Changes no rows and starts no Spark job. It can still define or rename a table.
+    #: Changes no rows. It can still define or rename a table.
     NONE = auto()
     #: Returns a writer in the JVM for the table `creates`.
     PREPARE = auto()
@@ -66,13 +66,12 @@ _STATEMENTS: Final = {
     r"load data\b": Effect.APPEND,
     r"truncate\b": Effect.REPLACE,
     rf"(create or )?replace table (?P<creates>{NAME})?": Effect.REPLACE,
-    rf"{_CREATE}.* (select|as (\( )*(values|table|from))\b": Effect.APPEND,
+    rf"{_CREATE}.* (select|as (\( )*(values|table|from|\$))( |$)": Effect.APPEND,
     _CREATE: Effect.NONE,
     rf"alter table (?P<removes>{NAME}) rename to (?P<creates>{NAME})": Effect.NONE,
     r"alter table .* (drop|replace) (if exists )?(partition|columns?)\b": Effect.REPLACE,
     rf"drop table (if exists )?(?P<removes>{NAME})?": Effect.DROP_TABLE,
     rf"drop (database|schema|namespace) (if exists )?(?P<removes>{NAME})?": Effect.DROP_DATABASE,
-    r"(create (or replace )?(global )?(temp(orary)? )?|drop )view\b": Effect.NONE,
     r"(use|set catalog)\b": Effect.USE,
     # A statement in a variable, a script, a procedure, and the commands of Delta Lake.
     r"execute immediate\b": Effect.REPLACE,

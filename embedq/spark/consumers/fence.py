@@ -56,8 +56,8 @@ class WriteFence:
                 self._qualify_own_tables(session)
             elif command.effect is not Effect.NONE:
                 self._check(command, session)
-            if command.effect in {Effect.APPEND, Effect.REPLACE}:
-                untagged.close()  # its Spark jobs must be cancellable
+            if not command.removes:  # only a drop or a rename is certain to start no Spark job
+                untagged.close()
             result = send()
             if not is_jvm_error(result):
                 # A retry can reuse the name of a table that was dropped or renamed.
