@@ -48,7 +48,8 @@ def _has_failed(error: BaseException | None, outcomes: list[Disposition]) -> boo
     if any(isinstance(each, Rejected) for each in outcomes):
         return True
     if isinstance(error, Retry):
-        return error.__cause__ is not None or error.__context__ is not None
+        has_context = error.__context__ is not None and not error.__suppress_context__
+        return has_context or error.__cause__ is not None
     return error is not None or any(isinstance(each, Nack) and each.error for each in outcomes)
 
 

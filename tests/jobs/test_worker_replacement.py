@@ -65,7 +65,10 @@ def work(how: str):
     elif how == "reject":
         raise Reject(how)
     elif how == "poll" and current_job().attempt == 1:
-        raise Retry(0)
+        try:
+            (folder() / "missing").read_text()
+        except FileNotFoundError:
+            raise Retry(0) from None
     elif how == "reconnect" and current_job().attempt == 1:
         raise Retry(0) from ConnectionError()
     elif how == "suspend":
