@@ -43,7 +43,7 @@ class ReplacementPolicy:
             self.interrupted.discard(invocation.route.job)
 
 
-def _has_failed(error: BaseException | None, outcomes: list[Disposition]) -> bool:
+def _has_failed(error: BaseException | None, outcomes: list[Disposition | None]) -> bool:
     """A retry without an error is no failure: a job that polls must keep its caches."""
     if any(isinstance(each, Rejected) for each in outcomes):
         return True
