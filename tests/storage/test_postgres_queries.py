@@ -202,7 +202,7 @@ def arguments_of(engine):
         "starts": [history.PERIODS["hour"].starts(now)], "step": [60_000],
         "table": jobs.DETAIL_TABLES, "time_ms": [0, now], "tokens": [[b"token", b"\0"]],
         "unsettled": [False, True], "until": [now], "upto": [9, 99],
-        "with_order": [False, True], "names": [["b", "a"]],
+        "with_order": [False, True], "names": [["b", "a"]], "is_last": [None, lambda *_: True],
         "wait": [each.id for each in waits],
         "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
         "letter": [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)],
