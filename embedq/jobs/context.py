@@ -30,8 +30,8 @@ from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JobProgress
 from embedq.storage.rows import REDRIVEN_FROM
-from embedq.support.frozen_errors import PreserveError
 from embedq.workers import running_job
+from embedq.workers.hooks import PreserveError
 
 if TYPE_CHECKING:
     from asyncio import Task

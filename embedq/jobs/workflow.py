@@ -31,7 +31,7 @@ from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.workflows import WaitRecord
-from embedq.support.frozen_errors import PreserveError
+from embedq.workers.hooks import PreserveError
 
 R = TypeVar("R")
 T = TypeVar("T")

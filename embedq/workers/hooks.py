@@ -7,6 +7,7 @@ import logging
 import operator
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
+    AbstractAsyncContextManager,
     AbstractContextManager,
     ExitStack,
     asynccontextmanager,
@@ -15,13 +16,12 @@ from contextlib import (
 )
 from contextvars import ContextVar, copy_context
 from functools import partial
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from embedq.errors import InvalidOption, short_repr
-from embedq.support.frozen_errors import PreserveError
 from embedq.workers.origin import Origin, current_factory_call, current_origin
 from embedq.workers.signature import inspect_signature, is_async
 
@@ -34,6 +34,7 @@ _log = logging.getLogger("embedq.workers")
 Hook = Callable[[], Any]
 #: Runs a hook of the other kind: `async def` for a function, and `def` for a coroutine.
 HookRunner = Callable[[Hook], object]
+_T = TypeVar("_T")
 _HookT = TypeVar("_HookT", bound=Hook)
 _APPLICATION: Final = "init_app"
 PROPAGATE: Final = "propagate"
@@ -349,3 +350,55 @@ def _takes_no_arguments(hook: Hook) -> bool:
     except ValueError:  # Some built-in functions have no signature.
         pass
     return True
+
+
+class PreserveError(Generic[_T]):
+    """Wraps a context manager, so that a frozen error of its block propagates unchanged.
+
+    `contextlib.contextmanager` assigns `__traceback__` after its generator has finished. If the
+    error refuses that, the exception of the assignment replaces it.
+    """
+
+    __slots__ = ("_manager",)
+
+    def __init__(
+        self, manager: AbstractContextManager[_T] | AbstractAsyncContextManager[_T]
+    ) -> None:
+        self._manager: Any = manager
+
+    def __enter__(self) -> _T:
+        return self._manager.__enter__()  # type: ignore[no-any-return]
+
+    def __exit__(
+        self, kind: object, error: BaseException | None, frames: TracebackType | None
+    ) -> Any:  # noqa: ANN401
+        try:
+            return self._manager.__exit__(kind, error, frames)
+        except Exception as failure:
+            if error is None or not _is_refused_assignment(failure, error):
+                raise
+            BaseException.with_traceback(error, frames)
+            return False
+
+    async def __aenter__(self) -> _T:
+        return await self._manager.__aenter__()  # type: ignore[no-any-return]
+
+    async def __aexit__(
+        self, kind: object, error: BaseException | None, frames: TracebackType | None
+    ) -> Any:  # noqa: ANN401
+        try:
+            return await self._manager.__aexit__(kind, error, frames)
+        except Exception as failure:
+            if error is None or not _is_refused_assignment(failure, error):
+                raise
+            BaseException.with_traceback(error, frames)
+            return False
+
+
+def _is_refused_assignment(failure: Exception, error: BaseException) -> bool:
+    """Return whether `failure` is what an assignment to the traceback of `error` raises."""
+    try:
+        error.__traceback__ = error.__traceback__
+    except Exception as refusal:  # noqa: BLE001 - the application's class can raise anything
+        return type(refusal) is type(failure) and refusal.args == failure.args
+    return False

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from types import ModuleType
 
-from embedq.support.frozen_errors import PreserveError
 from embedq.support.imports import imported_module
+from embedq.workers.hooks import PreserveError
 
 
 class SentryScopes:

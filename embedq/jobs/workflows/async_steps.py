@@ -21,7 +21,7 @@ from embedq.jobs.workflows.unscheduled import Unscheduled
 from embedq.jobs.workflows.waits import Waits
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError
-from embedq.support.frozen_errors import PreserveError
+from embedq.workers.hooks import PreserveError
 
 T = TypeVar("T")
 

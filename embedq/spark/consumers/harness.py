@@ -31,8 +31,8 @@ from embedq.spark.consumers.provider import SessionProvider, SessionUnavailable,
 from embedq.spark.consumers.scope import Scope, activated, fenced
 from embedq.spark.dependencies import require
 from embedq.spark.sessions import is_alive, is_connect
-from embedq.support.frozen_errors import PreserveError
 from embedq.support.locks import new_rlock
+from embedq.workers.hooks import PreserveError
 from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.outcomes import describe_error
 from embedq.workers.runner import Runner
