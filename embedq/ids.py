@@ -51,15 +51,21 @@ class MessageIds:
 
     A guessed id, or one from another database, fails to decode. A client therefore cannot settle a
     message that it never received.
+
+    Attributes:
+        is_replaced: A client has found the database recreated or restored, and has a new object.
+        previous: The object that this one has replaced.
     """
 
-    __slots__ = ("_key",)
+    __slots__ = ("_key", "is_replaced", "previous")
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, previous: "MessageIds | None" = None) -> None:
         if len(key) != KEY_BYTES:
             msg = f"store key must be {KEY_BYTES} bytes, got {len(key)}"
             raise InvalidOption(msg, hint="use the store's key, or new_store_key()")
         self._key = bytes(key)
+        self.is_replaced = False
+        self.previous = previous
 
     def encode(self, seq: int) -> str:
         """Return the id for `seq`. Raises LimitExceeded if it needs more than 48 bits."""

@@ -31,6 +31,9 @@ waits_for_host: Final = ContextVar("waits_for_host", default=False)
 class QueueHandle(Protocol):
     """A queue. In a client, the values are a cached copy of the host's."""
 
+    #: Set in a client whose recreated or restored database lacks it.
+    is_lost: bool
+
     @property
     def id(self) -> int:
         """The queue's id in the store."""
@@ -55,6 +58,7 @@ class QueueHandle(Protocol):
 class GroupHandle(Protocol):
     """A consumer group."""
 
+    is_lost: bool
     max_attempts_override: int | None
     use: GroupUse
 

@@ -225,7 +225,7 @@ class DeadLetterReader:
     ) -> None:
         self._queue = queue
         self._source = source
-        self._ids = ids
+        self._get_ids = lambda: ids
         self._now_ms = now_ms
         self._redact = redact
 
@@ -255,7 +255,7 @@ class DeadLetterReader:
         check_limit(limit)
         _check_after(after)
         selection = self._filter((), reason, since, group, error, limit)
-        rows = selection.select(self._source, self._queue, self._ids, after)
+        rows = selection.select(self._source, self._queue, self._get_ids(), after)
         return [self._decode(row) for row in rows]
 
     def show(self, message_id: str, group: str | None = None) -> DeadLetter:
@@ -269,7 +269,7 @@ class DeadLetterReader:
             UnknownMessage: There is no such dead letter.
         """
         selection = DeadLetterFilter((message_id,), group=group)
-        return self._decode(next(selection.select(self._source, self._queue, self._ids)))
+        return self._decode(next(selection.select(self._source, self._queue, self._get_ids())))
 
     def _filter(
         self,
@@ -294,7 +294,7 @@ class DeadLetterReader:
             None if row.headers is None else _decode_or(row.headers, decode_headers, no_headers)
         )
         return DeadLetter(
-            self._ids,
+            self._get_ids(),
             row.seq,
             queue=self._queue.name,
             group=names.get(row.group, f"(removed group {row.group})"),
@@ -350,8 +350,9 @@ class _AdminSource:
     """Adapts `Admin` to `DeadLetterSource`."""
 
     def __init__(self, admin: _Admin) -> None:
-        self.dead = admin.dead_rows
-        self.dead_letter = admin.dead_letter
+        # Look the methods up for each call, because a client's database can be replaced.
+        self.dead = lambda *args: admin.dead_rows(*args)  # noqa: PLW0108
+        self.dead_letter = lambda *args: admin.dead_letter(*args)  # noqa: PLW0108
 
 
 class DeadLetters(DeadLetterReader):
@@ -362,6 +363,7 @@ class DeadLetters(DeadLetterReader):
         super().__init__(
             queue, _AdminSource(self._admin), backend.ids, backend.now_ms, lambda: backend.redact
         )
+        self._get_ids = lambda: backend.ids
 
     def __len__(self) -> int:
         return self._admin.dead_count(self._queue.name)
@@ -420,7 +422,7 @@ class DeadLetters(DeadLetterReader):
             selection, strict=strict, report_skipped=bool(ids or report_skipped)
         )
         seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
-        return [Receipt(self._ids, abs(seq), seq < 0) for seq in seqs]
+        return [Receipt(self._get_ids(), abs(seq), seq < 0) for seq in seqs]
 
     def redrive_edited(
         self, message_id: str, body: bytes, *, group: str | None = None, by: str = "program"
@@ -439,7 +441,7 @@ class DeadLetters(DeadLetterReader):
             UniqueKeyHeld: Another call holds the job's unique key. Nothing was changed.
         """
         seq = self._admin.redrive_edited(self._queue.name, message_id, group, body, by)
-        return Receipt(self._ids, seq)
+        return Receipt(self._get_ids(), seq)
 
     def purge(
         self,

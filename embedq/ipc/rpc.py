@@ -181,23 +181,26 @@ def unsupported_method(name: str) -> InvalidOption:
     )
 
 
-class _AdminProxy:
+class AdminProxy:
+    """See `admin_proxy`. A method uses the `invoke` that was set when it was looked up."""
+
     def __init__(self, invoke: Invoke) -> None:
-        self._invoke = invoke
+        self.invoke = invoke
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         spec = method_specs().get(name)
         if spec is None:
             raise AttributeError(name)
+        invoke = self.invoke
 
         def call(*args: Any, **kwargs: Any) -> Any:  # noqa: ANN401
             progress = kwargs.pop("progress", None)
             data = _encode(spec.positional_arguments(args, kwargs))
-            return spec.decode_result(self._invoke(name, data, spec.idempotent, progress))
+            return spec.decode_result(invoke(name, data, spec.idempotent, progress))
 
         return call
 
 
 def admin_proxy(invoke: Invoke) -> Admin:
     """Return an object with the methods of `Admin` that forwards each call to `invoke`."""
-    return cast("Admin", _AdminProxy(invoke))
+    return cast("Admin", AdminProxy(invoke))

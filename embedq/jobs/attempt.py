@@ -99,6 +99,7 @@ def call_store(delivery: Delivery[Any], method: Callable[..., R], *args: object)
     waits.start(started := monotonic())
     try:
         while True:
+            check_database(delivery)
             try:
                 return method(*args)
             except StorageError as error:
@@ -108,10 +109,21 @@ def call_store(delivery: Delivery[Any], method: Callable[..., R], *args: object)
                     raise _attempt_ended(delivery) from error
                 if not is_reported:
                     _log.warning("job %s waits for the database: %s", delivery.id, error)
+            finally:
+                check_database(delivery)  # the response can be about another job
             is_reported = True
             time.sleep(_RETRY_S)
     finally:
         waits.finish(started, monotonic())
+
+
+def check_database(delivery: Delivery[Any]) -> None:
+    """Raise StaleLease if the database was replaced, so that the seq can mean another job."""
+    if (ids := delivery.lease.ids) is not None and ids.is_replaced:
+        raise StaleLease(
+            f"the database was recreated or restored while job {delivery.id} was running",
+            hint="let the exception end this attempt",
+        )
 
 
 def write_fenced(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:

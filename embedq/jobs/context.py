@@ -175,7 +175,7 @@ class JobContext:
             backend, seq = delivery.backend, delivery.seq
             if REDRIVEN_FROM in delivery.headers and backend.supports(Feature.JOURNAL):
                 seq = call_store(delivery, backend.admin.job_first_seq, seq)
-            self._id = backend.ids.encode(seq)
+            self._id = (delivery.lease.ids or backend.ids).encode(seq)
         return self._id
 
     @property

@@ -325,7 +325,10 @@ class JobHandle(Serializable, Generic[R]):
 
     def _stored_record(self) -> JobRecord:
         view = self._broker.holder.view
-        return existing(view.job_get(job_seq(view.ids, self.id, view.outbox_job)), self.id)
+        record = view.job_get(job_seq(view.ids, self.id, view.outbox_job))
+        if view.ids.is_replaced:  # the record can be that of another job
+            return self._stored_record()
+        return existing(record, self.id)
 
     def _stored_seq(self) -> int:
         """Return the job's seq. A call that is still in an outbox is relayed first."""

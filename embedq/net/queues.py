@@ -97,7 +97,7 @@ class QueueResolver:
         create: QueueCreator | None,
     ) -> None:
         """Pass a queue to `then`, immediately if cached. `create` creates a missing queue."""
-        known = self._queues.get(name)
+        known = self.known(name)
         if known is not None:
             then(known)
         else:
@@ -105,7 +105,8 @@ class QueueResolver:
 
     def known(self, queue: str) -> QueueHandle | None:
         """Return a cached queue, or None."""
-        return self._queues.get(queue)
+        known = self._queues.get(queue)
+        return None if known is None or known.is_lost else known
 
     def group(
         self,
@@ -118,7 +119,7 @@ class QueueResolver:
     ) -> None:
         """Pass a group to `then`, immediately if cached. `create` creates a missing queue."""
         known = self._groups.get((queue, group))
-        if known is not None:
+        if known is not None and not known.is_lost:
             then(known)
         else:
             self._start_lookup((queue, group, create, create_group), then)

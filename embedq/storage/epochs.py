@@ -1,4 +1,4 @@
-"""Records the positions at which each host began, so that a reader can detect a restore.
+"""Records the positions at which each host began, so that others can detect a restore.
 
 A restored database can assign the same seqs, closing numbers and dead-letter numbers again, and
 also the same epoch numbers. An epoch is therefore identified by its start time in microseconds.
@@ -6,6 +6,7 @@ also the same epoch numbers. An epoch is therefore identified by its start time 
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -20,6 +21,13 @@ LAST_DEAD_ID: Final = either(
     "SELECT seq FROM sqlite_sequence WHERE name='dead'",
     "SELECT last_value FROM dead_id_seq WHERE is_called",
 )
+#: PostgreSQL needs no record, because it skips the ids that it may have lost.
+_LAST_QUEUE_AND_GROUP: Final = either(
+    "SELECT max((SELECT coalesce(max(id),0) FROM queue),"
+    "coalesce((SELECT CAST(value AS INTEGER) FROM meta WHERE key='deleted:queue'),0)),"
+    "coalesce((SELECT CAST(seq AS INTEGER) FROM sqlite_sequence WHERE name='consumer_group'),0)",
+    "SELECT NULL,NULL",
+)
 _KEPT: Final = 1000
 _GET: Final = f"SELECT {META_BLOB} FROM meta WHERE key='epoch_starts'"
 _SET: Final = replace("meta", "key", f"key,{META_BLOB}", "VALUES ('epoch_starts',?)")
@@ -32,6 +40,9 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     messages: int
     history: int
     dead: int
+    #: Hosts before 0.9.0 remove these two from all records.
+    queues: int | None = None
+    groups: int | None = None
 
 
 _decode = msgspec.msgpack.Decoder(list[EpochStart]).decode
@@ -46,10 +57,21 @@ def epoch_starts(db: Connection) -> list[EpochStart]:
         return []
 
 
-def record_start(db: Connection, epoch: int, last_seq: int) -> None:
-    """Add an epoch. Must run in the transaction that starts it."""
+def record_start(db: Connection, epoch: int, last_seq: int) -> list[EpochStart]:
+    """Add an epoch, and return the recent ones. Must run in the transaction that starts it."""
     starts = epoch_starts(db)
     id_ = max(round(SystemClock.time() * 1e6), starts[-1].id + 1 if starts else 1)
     (dead,) = db.execute(LAST_DEAD_ID).fetchone() or (0,)
-    starts.append(EpochStart(id_, last_seq, epoch << CLOSING_SHIFT, dead))
+    queues, groups = db.execute(_LAST_QUEUE_AND_GROUP).fetchone()
+    starts.append(EpochStart(id_, last_seq, epoch << CLOSING_SHIFT, dead, queues, groups))
     db.execute(_SET, (msgspec.msgpack.encode(starts[-_KEPT:]),))
+    return starts
+
+
+def has_issued(starts: list[EpochStart], epoch_id: int, queue: int, group: int, seq: int) -> bool:
+    """Return whether the database has had an epoch, and had issued these ids by its end."""
+    for start, end in pairwise(starts):
+        if start.id == epoch_id:
+            limits = (queue, end.queues), (group, end.groups), (seq, end.messages)
+            return all(last is None or id_ <= last for id_, last in limits)
+    return starts[-1].id == epoch_id

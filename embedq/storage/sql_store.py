@@ -94,7 +94,7 @@ class SqlStore(ABC):
         self.epoch: int = last + 1
         self._load_crash_reports(last)
         self.last_seq: int = get("seq_reserved") or 0
-        record_start(self.connection, self.epoch, self.last_seq)
+        self.epoch_starts = record_start(self.connection, self.epoch, self.last_seq)
         put("epoch", self.epoch)
         put("clean", 0)
         put("seq_reserved", self.last_seq + SEQ_BLOCK)

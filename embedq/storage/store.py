@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
 
 from embedq.errors import EmbedqError, StorageError
 from embedq.storage.database import Connection
+from embedq.storage.epochs import EpochStart
 from embedq.storage.ops import Op, PutPlain, PutRows
 from embedq.storage.ops.base import DeadJobs
 from embedq.storage.read import expiry
@@ -48,6 +49,7 @@ class Store(Protocol):
 
     key: bytes  # 16 bytes, fixed per database; message ids are derived from it
     epoch: int  # incremented each time the database is opened
+    epoch_starts: list[EpochStart]  # the recent epochs, which end with this one
     clean: bool  # whether the saved counts were exact at open
     last_seq: int  # the last seq assigned, or an upper bound from earlier epochs
     refused: int  # the number of commits that are known to have failed without effect

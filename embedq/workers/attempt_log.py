@@ -251,7 +251,7 @@ class _Attempt:
         self.body = lease.message.body
         self.name = spec.handler_name(self.body)
         self.job = "" if spec.router is None else self.name
-        self.id = backend.ids.encode(lease.seq)
+        self.id = (lease.ids or backend.ids).encode(lease.seq)
         self.fields: dict[str, object] = {
             "queue": spec.queue,
             "group": spec.group,

@@ -1,4 +1,4 @@
-"""Declares a consumer's group, and declares it again if PostgreSQL has lost its creation."""
+"""Declares a consumer's group, and declares it again if the database has lost its creation."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ def restore_group(backend: Backend, spec: ConsumerSpec, lost: KnownGroup) -> Gro
         admin.job_register(spec.queue)
     if all(each.name != spec.group for each in found.groups):
         _log.warning(
-            "queue %r: the group %r was created again, because PostgreSQL has lost it in a "
-            "failover or restore. Messages that were put before then may be missing",
+            "queue %r: the group %r was created again, because the database has lost it in a "
+            "reset, failover or restore. Messages that were put before then may be missing",
             spec.queue,
             spec.group,
         )

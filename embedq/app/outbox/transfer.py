@@ -44,8 +44,13 @@ def _fingerprint(ids: MessageIds) -> str:
 
 def check_owner(owner: Owner | None, ids: MessageIds, path: str) -> None:
     """Raise OutboxNotAttached if an outbox belongs to another database than the one at `path`."""
-    if owner is None or owner.broker == _fingerprint(ids):
+    if owner is None:
         return
+    known: MessageIds | None = ids
+    while known is not None:  # a running client keeps its outbox if its database is recreated
+        if owner.broker == _fingerprint(known):
+            return
+        known = known.previous
     message = f"the outbox belongs to another embedq database, which was at {owner.path!r}"
     if owner.path == path:
         message += "; that database has been replaced, or it is on another machine"

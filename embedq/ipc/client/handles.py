@@ -4,34 +4,54 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Final, cast
+from weakref import WeakSet
 
 from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.ready import Entry
 from embedq.broker.state import NO_TIMES, Lease
+from embedq.ids import MessageIds
 from embedq.ipc.client.request_table import PendingRequest
 from embedq.ipc.progress.table import Progress, encode_word
 from embedq.ipc.protocol import REPORTED_SLOT, HeldLease, WireLease
 from embedq.support.locks import new_lock
 
+_NO_ID: Final = 0
+
 
 class RemoteQueue:
-    """A cached copy of a queue's settings and groups."""
+    """A cached copy of a queue's settings and groups.
 
-    __slots__ = ("groups", "id", "name", "paused", "policy")
+    If a recreated or restored database lacks a queue or group, its handle `is_lost`, and has an
+    id that no host issues.
+    """
+
+    __slots__ = ("all_groups", "groups", "id", "is_lost", "name", "paused", "policy")
 
     def __init__(self, info: QueueInfo) -> None:
         self.name = info.name
         self.groups: list[RemoteGroup] = []
+        #: Also includes the removed groups to which a consumer or listener still refers.
+        self.all_groups: WeakSet[RemoteGroup] = WeakSet()
         self.update(info)
 
     def update(self, info: QueueInfo) -> None:
         """Refresh the copy, preserving the identity of existing group objects."""
-        self.id = info.id
+        self.id, self.is_lost = info.id, False
         self.policy = info.policy
         self.paused = info.paused
         known = {group.id: group for group in self.groups}
         self.groups = [known.get(each.id) or RemoteGroup(each, self) for each in info.groups]
+
+    def rebind(self, info: QueueInfo | None) -> None:
+        """Take the ids that the same names have in another database."""
+        ids = {} if info is None else {each.name: each.id for each in info.groups}
+        for group in self.all_groups:
+            group.id, group.is_lost = ids.get(group.name, _NO_ID), group.name not in ids
+        if info is None:
+            self.id, self.is_lost, self.groups = _NO_ID, True, []
+        else:
+            self.update(info)
 
     def add_group(self, info: GroupInfo) -> RemoteGroup:
         """Return the handle for a group, creating it if necessary."""
@@ -50,19 +70,29 @@ class RemoteQueue:
 class RemoteGroup(AttemptLimits):
     """A consumer group. `leases` contains only the leases of this process, by seq."""
 
-    __slots__ = ("has_older_host", "id", "leases", "name", "queue", "use")
+    __slots__ = (
+        "__weakref__",
+        "has_older_host",
+        "id",
+        "is_lost",
+        "leases",
+        "name",
+        "queue",
+        "use",
+    )
 
     queue: RemoteQueue
 
     def __init__(self, info: GroupInfo, queue: RemoteQueue) -> None:
         super().__init__()
-        self.id = info.id
+        self.id, self.is_lost = info.id, False
         self.name = info.name
         self.use = info.use
         self.queue = queue
         self.leases: dict[int, Lease] = {}
         #: Whether a consumer has declared its limits to a host that cannot store or remove them.
         self.has_older_host = False
+        queue.all_groups.add(self)
 
     def __repr__(self) -> str:
         return f"<RemoteGroup {self.queue.name!r}/{self.name!r}>"
@@ -134,6 +164,9 @@ class HeldLeases:
         self._by_counter: dict[int, RemoteLease] = {}
         self._presented: list[RemoteLease] = []
         self._renewed: dict[Lease, Callable[[], bool]] = {}
+        #: The ids of the current database, and the highest seq that it has leased to this client.
+        self.ids: MessageIds | None = None
+        self.last_seq = 0
 
     def add(
         self,
@@ -155,7 +188,8 @@ class HeldLeases:
             if is_renewed:
                 self._renewed.update(dict.fromkeys(leases, _always))
             for lease in leases:
-                lease.for_listener = for_listener
+                lease.for_listener, lease.ids = for_listener, self.ids
+                self.last_seq = max(self.last_seq, lease.seq)
                 self._by_counter[lease.counter] = lease
                 # A recalled lease can arrive after the one that has replaced it.
                 if group.leases.setdefault(lease.seq, lease).counter <= lease.counter:
@@ -180,8 +214,15 @@ class HeldLeases:
             for lease in list(self._by_counter.values()):
                 self._forget(lease)
 
+    def use_database(self, ids: MessageIds) -> None:
+        """Invalidate all earlier leases, including those that have already been removed."""
+        self.clear()
+        if self.ids is not None:
+            self.ids.is_replaced = True
+        self.ids, self.last_seq = ids, 0
+
     def _forget(self, lease: Lease) -> None:
-        self._by_counter.pop(lease.counter, None)
+        self._by_counter.pop(lease.token, None)
         self._renewed.pop(lease, None)
         table = lease.group.leases
         if table.get(lease.seq) is lease:

@@ -62,7 +62,7 @@ class Reporter:
             on_answer()
 
         def build(n: int, _seen: int) -> protocol.Request:
-            return protocol.Report(n, self._pop_acks(), [lease.counter for lease in leases])
+            return protocol.Report(n, self._pop_acks(), [lease.token for lease in leases])
 
         self._connection.send(build, on_response)
 

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from embedq.broker.settle import SettlePairs
 from embedq.ipc import protocol
-from embedq.ipc.client.connection import Connection
+from embedq.ipc.client.connection import BuildRequest, Connection
 from embedq.ipc.client.handles import HeldLeases
 from embedq.ipc.client.request_table import PendingRequest
 from embedq.ipc.protocol import SettleAndClaim, error_from_wire
@@ -29,7 +29,7 @@ class PendingReleases:
     def __init__(self, connection: Connection, held_leases: HeldLeases) -> None:
         self._connection = connection
         self._held_leases = held_leases
-        self._failed: deque[list[protocol.WireDisposition]] = deque()
+        self._failed: deque[BuildRequest] = deque()
         #: The abandoned claims that may hold leases, with the callbacks that wait for them.
         self._claims: dict[PendingRequest, list[Callable[[], object]]] = {}
 
@@ -65,24 +65,26 @@ class PendingReleases:
             protocol.WireDisposition(group, each.message.seq, each.counter, protocol.RELEASE_CODE)
             for each in leases
         ]
+        ids = self._held_leases.ids
+
+        def build(n: int, seen: int) -> SettleAndClaim:
+            is_same_database = ids is self._held_leases.ids
+            return SettleAndClaim(n, dispositions if is_same_database else [], seen=seen)
+
         try:
-            self._send(dispositions, claim)
+            self._send(build, claim)
         except BaseException:
             self._finish(claim)
             raise
 
-    def _send(
-        self, dispositions: list[protocol.WireDisposition], claim: PendingRequest | None = None
-    ) -> None:
+    def _send(self, build: BuildRequest, claim: PendingRequest | None = None) -> None:
         def on_response(pending: PendingRequest) -> None:
             self._finish(claim)
             error = pending.response
             if isinstance(error, protocol.ErrorResponse) and error_from_wire(error).retryable:
-                self._failed.append(dispositions)
+                self._failed.append(build)
 
-        self._connection.send(
-            lambda n, seen: SettleAndClaim(n, dispositions, seen=seen), on_response
-        )
+        self._connection.send(build, on_response)
 
     @property
     def has_failed(self) -> bool:

@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from embedq.broker.backend import waits_for_host
+from embedq.errors import EmbedqError
 from embedq.ipc import protocol
 from embedq.ipc.protocol import Request, Response
 from embedq.ipc.rpc import OnProgress
@@ -37,6 +38,8 @@ class PendingRequest:
     _: KW_ONLY
     idempotent: bool
     progress: OnProgress | None = None
+    #: Returns the frame with the current ids, for its number and watermark.
+    build: Callable[[int, int], Request] | None = None
     response: Response | None = None
     error: Exception | None = None
     sent: bool = False
@@ -175,6 +178,16 @@ class RequestTable:
         del self._pending[largest.n]
         self._abandon(largest)
         return [largest]
+
+    def rebuild(self) -> list[PendingRequest]:
+        """Build all frames again. Remove and return the requests for which that sets `error`."""
+        for pending in self._pending.values():
+            try:
+                if pending.build is not None:
+                    pending.frame = pending.build(pending.n, 0)
+            except EmbedqError as error:
+                pending.error = error
+        return self._pop_where(lambda each: each.error is not None, abandon=False)
 
     def forget_host(self) -> None:
         """Discard what applies only to the previous host."""

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.engine import Engine
@@ -26,6 +28,7 @@ from embedq.ipc.protocol import BusyWorkers, WorkerExit
 from embedq.ipc.routes import BY_PREFIX
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.sockets import peer_pid
+from embedq.storage.epochs import has_issued
 from embedq.storage.ops import CloseSession, OpenSession, decode_put_results
 
 _log = logging.getLogger("embedq.ipc")
@@ -135,6 +138,8 @@ class SessionManager:
                 address, "protocol_error", f"the session token must be {_TOKEN_BYTES} bytes"
             )
         elif is_open:
+            if self._is_replaced(hello.known):
+                hello = replace(hello, held=[])
             session = self.by_token.get(hello.session)
             if session is None or session.recovering:
                 if session is not None:
@@ -145,6 +150,18 @@ class SessionManager:
                 self._attach(session, address, fd, hello, version)
         else:
             _log.debug("ignoring Hello from %s: its connection has closed", hello.name)
+
+    def _is_replaced(self, known: protocol.KnownIds | None) -> bool:
+        """Return whether a client's ids can have other meanings in this database."""
+        store = self._engine.store
+        if known is None:
+            return False
+        if known.key != store.key:
+            return True
+        if not (store.is_local and known.epoch_id):  # PostgreSQL skips the ids that it has lost
+            return False
+        ids = known.queue, known.group, known.seq
+        return not has_issued(store.epoch_starts, known.epoch_id, *ids)
 
     def refuse(self, address: bytes, code: str, text: str) -> None:
         """Send a Refused frame."""
@@ -233,6 +250,8 @@ class SessionManager:
             marks=session.slots,
             features=[feature.name for feature in Feature],
             max_bytes=protocol.request_limit(engine.limits.batch_bytes),
+            epoch_id=engine.store.epoch_starts[-1].id,
+            is_replaced=self._is_replaced(hello.known),
         )
 
     def _stop_timer(self, session: Session) -> None:

@@ -208,7 +208,8 @@ class ClientTracker:
     def recalls(self) -> Recalls | None:
         """Return the current host's recall counters, or None if it cannot recall messages."""
         backend = self._backend
-        epoch, is_remote = host = backend.epoch, self.is_remote
+        is_remote = self.is_remote
+        host = backend.epoch, backend.epoch_id, is_remote
         if not backend.supports(Feature.REMOTE_PREFETCH if is_remote else Feature.PREFETCH):
             return None
         if host != self._recalls[0]:
@@ -216,7 +217,7 @@ class ClientTracker:
                 self._recalls = (host, Recalls())
             else:
                 folder = runtime_dir.resolve_runtime_dir(backend.path)
-                self._recalls = (host, open_recalls(folder, epoch))
+                self._recalls = (host, open_recalls(folder, host[0]))
         return self._recalls[1]
 
     def free_slots(self) -> int:

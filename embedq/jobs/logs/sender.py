@@ -69,13 +69,15 @@ class LogSender:
 
     def _send(self, backend: Backend, logs: list[run_log.RunLog]) -> None:
         ended = [log for log in logs if log.is_closed]
+        save = backend.admin.job_save_logs  # fails if the database is replaced from now on
+        logs = [log for log in logs if log.delivery.lease.token]
         try:
             for log in logs:
                 if log.needs_journal:
                     _check_journal(log)
             chunks = [(log, chunk) for log in logs if (chunk := log.chunk()) is not None]
             if chunks:
-                backend.admin.job_save_logs([(log.delivery.seq, chunk) for log, chunk in chunks])
+                save([(log.delivery.seq, chunk) for log, chunk in chunks])
             for log, chunk in chunks:
                 log.confirm(chunk)
         except EmbedqError as error:

@@ -119,6 +119,8 @@ class Scheduler(ServiceFactory):
             self._register_queues()
             now = backend.now_ms()
             for schedule in list(self.schedules.values()):
+                if schedule.ids is not None and schedule.ids.is_replaced:
+                    schedule.backend = schedule.declared_at = None
                 if schedule.backend is not backend or schedule.declared_at is None:
                     _declare(schedule, backend, backend.now_ms())
                 elif schedule.next_tick is not None and (
@@ -144,6 +146,7 @@ class Scheduler(ServiceFactory):
 
 
 def _declare(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> None:
+    schedule.ids = backend.ids
     if _renew(schedule, backend, now):
         return
     declare, handshakes = backend.admin.schedule_declare, backend.handshakes

@@ -1,0 +1,123 @@
+"""Lets a client continue by name after its database was replaced: recreated, or restored.
+
+Such a database can issue the same queue ids, group ids, seqs and fencing tokens again. Before
+the client sends any other request, it repeats its declarations and looks up its queues.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from embedq.broker.admin import Admin, QueueInfo
+from embedq.broker.registry import FIRST
+from embedq.errors import (
+    EmbedqError,
+    JobNotFound,
+    QueueNotFound,
+    StaleLease,
+    StorageError,
+    UnknownMessage,
+)
+from embedq.ipc.rpc import method_specs
+from embedq.policy import QueuePolicy
+
+_log = logging.getLogger("embedq.ipc")
+
+#: RPC methods, and how many of their first arguments name a queue and a group.
+_DECLARING: Final = {
+    "set_queue_defaults": 0,
+    "redaction_add": 0,
+    "declare": 1,
+    "job_register": 1,
+    "declare_group": 2,
+    "group": 2,
+    "set_limits": 2,
+}
+_REMOVING: Final = {"delete_queue": 1, "remove_group": 2}
+#: The methods that write for a delivery, apart from those with `seq` and `token`.
+_DELIVERY_METHODS: Final = frozenset(
+    {"claim_successors", "settle_successors", "job_save_late_step", "job_save_logs"}
+)
+
+
+class Declarations:
+    """The arguments of a client's declarations, by queue, group and method. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._calls: dict[tuple[str, ...], tuple[Any, ...]] = {}
+
+    def record(self, method: str, encoded: bytes) -> None:
+        """Record a successful call, if it declares or removes something."""
+        if method not in _DECLARING and method not in _REMOVING:
+            return
+        args = method_specs()[method].decode_arguments(encoded)
+        if method in _REMOVING:
+            count = _REMOVING[method]
+            for key in list(self._calls):
+                if key[1 : count + 1] == args[:count]:
+                    self._calls.pop(key, None)
+        elif method == "declare":
+            _, changes = self._calls.setdefault((method, args[0]), args)
+            if args[1] and not args[1].get("protocol_defaults"):  # as in `declare_queue`
+                if changes.get("protocol_defaults"):
+                    changes.clear()
+                changes.update(args[1])
+        else:
+            self._calls[method, *args[: _DECLARING[method]]] = args
+
+    def repeat(self, admin: Admin, *, is_new: bool) -> None:
+        """Store what the database lacks. Raises StorageError."""
+        for (method, *names), args in self._calls.copy().items():
+            try:
+                _repeat(admin, method, args, is_new=is_new)
+            except StorageError:
+                raise
+            except QueueNotFound:
+                continue  # this process has used the queue without declaring it
+            except EmbedqError as error:
+                _log.warning("cannot declare %r again: %s", "/".join(names) or method, error)
+
+
+def _repeat(admin: Admin, method: str, args: tuple[Any, ...], *, is_new: bool) -> None:
+    """Repeat a declaration, but keep the settings and limits that the database already has."""
+    if method == "declare":
+        queue, changes = args
+        with suppress(QueueNotFound):
+            stored, default = admin.info(queue).policy, QueuePolicy()
+            changes = {
+                name: value
+                for name, value in changes.items()
+                if stored.protocol_defaults or getattr(stored, name) == getattr(default, name)
+            }
+        args = queue, changes
+    elif method == "set_limits" and admin.limits(*args[:2]):
+        return
+    elif is_new and method in {"group", "declare_group"} and args[2:] in {(), ("auto",), (FIRST,)}:
+        args = *args[:2], "beginning"  # the declaration is older than every message
+    getattr(admin, method)(*args)
+
+
+def find_queues(admin: Admin, names: Iterable[str]) -> dict[str, QueueInfo]:
+    """Return those of the queues that exist."""
+    found = {}
+    for name in names:
+        with suppress(QueueNotFound):
+            found[name] = admin.info(name)
+    return found
+
+
+def check_earlier_call(method: str, *, is_new: bool) -> None:
+    """Refuse a call that began before the replacement, if it has ids of the earlier database."""
+    parameters = method_specs()[method].signature.parameters
+    cause = "belongs to a database that has since been recreated or restored"
+    if method in _DELIVERY_METHODS or {"seq", "token"} <= parameters.keys():
+        raise StaleLease(f"the lease {cause}")
+    if "queue" in parameters and parameters["queue"].annotation == "int":
+        raise QueueNotFound(f"the queue {cause}", hint="repeat the call")
+    if is_new and {"seq", "seqs"} & parameters.keys():
+        if method.startswith("job_"):
+            raise JobNotFound(f"the job {cause}", hint="enqueue it again")
+        raise UnknownMessage(f"the message {cause}", hint="discard its id")

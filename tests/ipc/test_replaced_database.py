@@ -1,0 +1,257 @@
+"""A client continues by name after its database was recreated or restored."""
+
+import logging
+import socket
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from embedq import Broker, GroupNotFound, JobNotFound, StaleLease, current_job, step
+from embedq.errors import HostGone
+from embedq.ipc.client import engine
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.storage.sql_store import SEQ_BLOCK
+from tests.ipc.replacing import host, replace
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "app.db"
+
+
+@pytest.fixture
+def client(path, monkeypatch):
+    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", TIMEOUT_S)
+    broker = Broker(path, role="client", grace=1)
+    yield broker
+    broker.stop()
+
+
+def bodies(queue):
+    return [each.body.decode() for each in queue.peek()]
+
+
+def warnings(caplog):
+    return [x for x in caplog.record_tuples if x[:2] == ("embedq.ipc", logging.WARNING)]
+
+
+def waiting_requests(client):
+    return len(client.backend._connection._requests)
+
+
+@pytest.mark.parametrize("release", [None, "0.8.0", "0.1.0"])
+def test_waiting_requests_follow_the_names(path, client, caplog, release_envs, release):
+    env = release_envs.get(release)
+    emails, audit = client.queue("emails"), client.queue("audit")
+    with ThreadPoolExecutor() as threads:
+        with host(path, "emails", "audit", env=env):
+            assert emails.get_many(1) == []
+        replace(path)
+        got = threads.submit(emails.get, TIMEOUT_S)
+        puts = []
+        for number in range(3):
+            wait_until(lambda: waiting_requests(client) == 1 + len(puts))
+            puts.append(threads.submit(audit.put, str(number)))
+        with host(path, "audit", "invoices", env=env) as run:
+            run("[broker.queue(name).put(name) for name in ('invoices', 'emails')]")
+            assert got.result().body == "emails"
+            ids = [each.result().id for each in puts]
+            assert bodies(audit) == ["0", "1", "2"]
+            run(f"assert [each.id for each in broker.queue('audit').peek()] == {ids}")
+    assert len(warnings(caplog)) == 1
+
+
+@pytest.mark.parametrize("is_restore", [True, False])
+def test_old_leases_do_not_affect_new_ones_with_the_same_tokens(path, client, is_restore):
+    orders, backup = client.queue("orders"), None
+    if is_restore:
+        with Broker(path) as broker:
+            broker.backup(backup := path.with_name("backup.db"))
+        replace(path, backup)
+    with host(path):
+        orders.put_many(["old"] * 2)
+        held, settled = orders.get_many(2)
+        old_id = held.id
+        settled.ack()
+    replace(path, backup)
+    with host(path):
+        orders.put_many(["new"] * 2)
+        new = orders.get_many(2)
+        assert [x.lease.counter for x in new] == [held.lease.counter, settled.lease.counter]
+        assert held.id == old_id
+        with pytest.raises(StaleLease):
+            held.ack()
+        assert client.backend.settle([(settled.lease, engine.ACK)]) == [settled.lease]
+        for each in new:
+            each.extend(30)
+            each.release()
+        assert bodies(orders) == ["new"] * 2
+
+
+def test_each_kind_of_id_reveals_a_backup_of_the_last_host(path, client, caplog):
+    backup, orders = path.with_name("backup.db"), client.queue("orders")
+
+    def lease_beyond_the_reserved_seqs(run):
+        run(f"broker.backend.store.last_seq += {SEQ_BLOCK}")
+        orders.put("late")
+        orders.get(0)
+
+    changes = [
+        lambda _: client.queue("younger"),
+        lambda _: orders.get_many(1, group="younger"),
+        lease_beyond_the_reserved_seqs,
+        lambda _: None,
+    ]
+    for restores, change in enumerate(changes):
+        with host(path) as run:
+            orders.get_many(1)
+            assert len(warnings(caplog)) == restores
+            run(f"broker.backup({str(backup)!r}, overwrite=True)")
+            change(run)
+        replace(path, backup)
+
+
+def test_restart_keeps_leases_and_does_not_create_a_deleted_queue(path, client, caplog):
+    with host(path, is_killed=True) as run:
+        client.queue("orders").put("order")
+        held = client.queue("orders").get(0)
+        client.queue("retired").get_many(1)
+        run("broker.queue('retired').delete()")
+    with host(path):
+        held.ack()
+        assert client.backend.admin.queues() == ["orders"]
+    assert not warnings(caplog)
+
+
+def test_declarations_are_stored_again_unless_removed_or_overridden(path, client):
+    orders = client.queue("orders", max_length=5, max_attempts=7)
+    job = client.job(abs, name="job", rate="100/s")
+    client.schedule(every="1h", args=(1,))(job)
+    with host(path):
+        client.start()
+        orders.group("audit", start="beginning")
+        orders.group("removed", start="beginning").remove()
+        client.queue("deleted").delete()
+        wait_until(client.backend.admin.schedule_list)
+        limits = client.backend.admin.limits("job", "default")
+    with Broker(path.with_name("next.db")) as other:
+        other.queue("orders", max_length=9).put("order")
+    replace(path, path.with_name("next.db"))
+    with host(path):
+        admin = client.backend.admin
+        assert sorted(admin.queues()) == ["job", "orders"]
+        info = admin.info("orders")
+        assert (info.policy.max_length, info.policy.max_attempts) == (9, 7)
+        assert [each.name for each in info.groups] == ["audit"]
+        assert orders.get(0, group="audit").body == "order"
+        assert admin.limits("job", "default") == limits != []
+        wait_until(admin.schedule_list)
+        client.stop()
+
+
+def test_group_of_another_process_is_lost_and_never_means_a_later_one(path, client):
+    with host(path) as run:
+        run("broker.queue('orders').get_many(1)")
+        backend = client.backend
+        group = backend.existing_group(backend.existing_queue("orders"), "default")
+    replace(path)
+    with host(path):
+        client.queue("invoices").get_many(1)
+        client.queue("invoices").put("invoice")
+        with pytest.raises(GroupNotFound) as raised:
+            backend.wait_claim(group, 1, 0)
+        assert raised.value.details["lost"]
+        assert backend.admin.queues() == ["invoices"]
+
+
+def test_running_job_and_its_handle_do_not_reach_the_job_with_the_same_seq(path, client):
+    gates = {name: (threading.Event(), threading.Event()) for name in ("old", "new")}
+    refused = []
+
+    @client.job(name="job", concurrency=2)
+    def job(name: str) -> str:
+        gates[name][0].set()
+        assert gates[name][1].wait(TIMEOUT_S)
+        try:
+            return step("name", lambda: name)
+        except StaleLease:
+            refused.append(current_job().id)
+            return "stale"
+
+    with host(path):
+        client.start()
+        old = job.enqueue("old")
+        assert gates["old"][0].wait(TIMEOUT_S)
+        cancel = client.backend.admin.job_cancel
+    replace(path)
+    with host(path):
+        new = job.enqueue("new")
+        assert new.id[:12] == old.id[:12]
+        assert gates["new"][0].wait(TIMEOUT_S)
+        gates["old"][1].set()
+        assert wait_until(lambda: refused) == [old.id]
+        for call in (old.result, old.cancel, lambda: cancel(1, force=True)):
+            with pytest.raises(JobNotFound):
+                call()
+        gates["new"][1].set()
+        assert new.result(TIMEOUT_S) == "new"
+        client.stop()
+
+
+def test_listener_outbox_and_dead_letters_continue(path, client):
+    def connect():
+        return sqlite3.connect(path.with_name("shop.db"))
+
+    client.outbox(connect).create_table()
+    listener = client.listen("sspq://127.0.0.1:0", queue="events")
+    orders, dead = client.queue("orders"), None
+    for queues in (["events", "orders"], ["other", "orders2"]):
+        replace(path)
+        with host(path, *queues):
+            if dead is None:
+                client.start()
+                dead = orders.dead
+            with socket.create_connection(listener.address, TIMEOUT_S) as sender:
+                sender.sendall(b"\x55\x99\x5e\x03\0\0\0\x05event")
+            with closing(connect()) as db, db:
+                orders.put("order", transaction=db)
+            assert client.queue("events").get(TIMEOUT_S, auto_ack=True).body == b"event"
+            delivery = orders.get(TIMEOUT_S)
+            delivery.reject("invalid")
+            assert [each.id for each in dead.list()] == [delivery.id]
+            if "other" in queues:
+                client.stop()
+
+
+def test_interrupted_handshake_is_repeated(path, client, monkeypatch, caplog):
+    def fail_once(*_):
+        monkeypatch.setattr(engine, "find_queues", find_queues)
+        raise HostGone("planted")
+
+    find_queues, orders = engine.find_queues, client.queue("orders")
+    monkeypatch.setattr(engine, "find_queues", fail_once)
+    with host(path):
+        orders.put("old")
+    replace(path)
+    with host(path, "other"):
+        orders.put("new")
+        assert bodies(orders) == ["new"]
+    assert engine.find_queues is find_queues
+    assert len(warnings(caplog)) == 1
+
+
+def test_starting_worker_process_learns_that_the_ids_of_its_parent_are_invalid(path, client):
+    with host(path):
+        known = client.backend.known_ids
+    for has_rebound in (False, True):
+        with host(path), closing(RemoteEngine(path, known=known)) as worker:
+            worker.open(TIMEOUT_S)
+            assert worker.has_rebound is has_rebound
+        replace(path)
