@@ -225,7 +225,7 @@ class DeadLetterReader:
     ) -> None:
         self._queue = queue
         self._source = source
-        self._get_ids = lambda: ids
+        self._get_ids: Callable[[], MessageIds] = lambda: ids
         self._now_ms = now_ms
         self._redact = redact
 

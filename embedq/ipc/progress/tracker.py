@@ -208,8 +208,7 @@ class ClientTracker:
     def recalls(self) -> Recalls | None:
         """Return the current host's recall counters, or None if it cannot recall messages."""
         backend = self._backend
-        is_remote = self.is_remote
-        host = backend.epoch, backend.epoch_id, is_remote
+        _, is_remote = host = backend.epoch_id or backend.epoch, self.is_remote
         if not backend.supports(Feature.REMOTE_PREFETCH if is_remote else Feature.PREFETCH):
             return None
         if host != self._recalls[0]:
@@ -217,7 +216,7 @@ class ClientTracker:
                 self._recalls = (host, Recalls())
             else:
                 folder = runtime_dir.resolve_runtime_dir(backend.path)
-                self._recalls = (host, open_recalls(folder, host[0]))
+                self._recalls = (host, open_recalls(folder, backend.epoch))
         return self._recalls[1]
 
     def free_slots(self) -> int:
