@@ -28,6 +28,7 @@ from embedq.storage.ops import Op, PutPlain, PutRows
 from embedq.storage.store import Store
 from embedq.support.fork import detect_fork, was_held_at_fork
 from embedq.support.locks import new_lock
+from embedq.support.wakeup import Wakeup
 
 
 class Task:
@@ -130,7 +131,7 @@ class Writer:
         self._commit_s = 0.0  # moving average of the commit duration
         #: The queue length that ends `_linger`, so that the writer does not wake for each task.
         self._awaited = 0
-        self._batch_complete: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._batch_complete = Wakeup()
         self._inflight: object = None
         self._refusal: EmbedqError | None = None
         #: Held while the writer thread runs.
@@ -249,7 +250,7 @@ class Writer:
     def _hand_over(self, task: Task) -> None:
         self._tasks.put(task)
         if 0 < self._awaited <= self._tasks.qsize():
-            self._batch_complete.put(None)
+            self._batch_complete.set()
         if not self._serving.locked():
             # An asynchronous exception in Thread.start() can leave the new thread blocked, so use
             # the low-level API. If two threads start, the second exits at once.
@@ -319,12 +320,10 @@ class Writer:
         """
         if self._commit_s < _LINGER_THRESHOLD_S:
             return
-        while not self._batch_complete.empty():  # signals that arrived after a timeout
-            self._batch_complete.get()
+        self._batch_complete.wait(0)  # discards a signal that arrived after a timeout
         self._awaited = awaited = self._recent_batch_size - 1
         if self._tasks.qsize() < awaited:
-            with suppress(queue.Empty):
-                self._batch_complete.get(timeout=min(self._commit_s / 2, _MAX_LINGER_S))
+            self._batch_complete.wait(min(self._commit_s / 2, _MAX_LINGER_S))
         self._awaited = 0
 
     def _collect(self, batch: list[Task]) -> bool:

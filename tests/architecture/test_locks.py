@@ -40,6 +40,20 @@ def test_every_mutex_is_one_that_a_forked_child_releases() -> None:
     assert found == [], "use new_lock() or new_rlock() from embedq.support.locks"
 
 
+#: A `SimpleQueue`, and a later call of its `get` with arguments.
+TIMED_GET = re.compile(r"\b_?(\w+)(?::| =) [\w.]*SimpleQueue\b(?s:.*)\1\.get\((?!\))")
+
+
+def test_no_simple_queue_is_read_with_a_timeout() -> None:
+    assert TIMED_GET.search("items: SimpleQueue[int]\nself._items.get(timeout=1)")
+    sources = [*PACKAGE.rglob("*.py"), *PACKAGE.with_name("transports").rglob("*.py")]
+    texts = {path: path.read_text("utf-8") for path in sources}
+    found = [
+        path for path, text in texts.items() if "SimpleQueue" in text and TIMED_GET.search(text)
+    ]
+    assert found == [], "the call can miss its timeout; use Inbox from embedq.support.wakeup"
+
+
 def test_polling_a_busy_lock_ends_so_that_the_caller_can_queue() -> None:
     lock = new_lock()
     with lock:

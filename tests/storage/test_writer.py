@@ -173,7 +173,7 @@ def long_linger(writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("long_linger")
 def test_writer_lingers_for_recent_callers(writer: Writer, store: FakeStore) -> None:
-    writer._batch_complete.put(None)  # a late signal for the previous batch
+    writer._batch_complete.set()  # a late signal for the previous batch
     writer.send(Step(1))
     wait_until(lambda: writer._awaited == 2)
     writer.send(Step(2))
@@ -190,9 +190,9 @@ def test_linger_ends_if_callers_do_not_return(writer: Writer, store: FakeStore) 
 
 def test_no_linger_for_fast_commits(writer: Writer) -> None:
     writer._recent_batch_size, writer._commit_s = 9, 0.0001
-    writer._batch_complete.put(None)
+    writer._batch_complete.set()
     writer._linger()
-    assert not writer._batch_complete.empty()
+    assert writer._batch_complete.wait(0)
 
 
 def test_try_run_commits_inline_and_sets_errors(writer: Writer, store: FakeStore) -> None:
