@@ -245,10 +245,17 @@ class Stream(asyncio.BufferedProtocol):
             self._output.is_blocked = True
 
     def resume_writing(self) -> None:
-        """Complete the pending writes, now that asyncio's buffer is empty."""
+        """Schedule the completion of the pending writes, now that asyncio's buffer is empty.
+
+        If a callback closed the transport during this call, asyncio would close it a second time.
+        """
         self.last_write_at = self._now()
         if self._output is not None:
             self._output.is_blocked = False
+        self._soon(self._complete_writes)
+
+    def _complete_writes(self) -> None:
+        if self._output is not None:
             self._output.notify_written()
         self._handler.on_flushed()
 
@@ -400,11 +407,11 @@ class Stream(asyncio.BufferedProtocol):
         """Fail the pending writes and notify the handler."""
         if self._transport is None:
             return  # the connection was refused
+        self._transport = None  # the callbacks below must not close it again
         if self._output is not None:
             self._written = self._output.written
             output, self._output = self._output, None
             output.discard()
-        self._transport = None
         self._handler.on_close(exc)
         self._drop_handler()
 
