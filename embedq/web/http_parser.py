@@ -11,6 +11,8 @@ from typing import Any, Final
 
 import h11
 import uvicorn
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
@@ -18,6 +20,42 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 HEAD_BYTES: Final = 1 << 20
 #: An incomplete head is parsed again after each read, but only up to this size.
 _REPARSED_BYTES: Final = 1 << 16
+_TOO_LARGE: Final = "The URL and headers exceed the limit of 1 MiB. Send fewer or shorter headers."
+
+
+def with_head_limit(app: ASGIApp) -> ASGIApp:
+    """Apply `HEAD_BYTES` to complete heads. The parsers check only incomplete ones."""
+
+    async def limited(scope: Scope, receive: Receive, send: Send) -> None:
+        size = sum(len(name) + len(value) for name, value in scope["headers"])
+        if size + len(scope["raw_path"]) + len(scope["query_string"]) > HEAD_BYTES:
+            await PlainTextResponse(_TOO_LARGE, 400)(scope, receive, send)
+        else:
+            await app(scope, receive, send)
+
+    return limited
+
+
+class _LimitedFallback(AutoHTTPProtocol):  # type: ignore[misc,valid-type]
+    """Limits an incomplete head, which httptools would buffer at any size."""
+
+    #: None outside a head. Excludes the head's first read, which can contain earlier requests.
+    _head_bytes: int | None = None
+
+    def on_message_begin(self) -> None:
+        self._head_bytes = 0
+        super().on_message_begin()
+
+    def on_headers_complete(self) -> None:
+        self._head_bytes = None
+        super().on_headers_complete()
+
+    def data_received(self, data: bytes) -> None:
+        if self._head_bytes is not None:
+            self._head_bytes += len(data)
+        super().data_received(data)
+        if (self._head_bytes or 0) > HEAD_BYTES and not self.transport.is_closing():
+            self.send_400_response(_TOO_LARGE)
 
 
 def h11_with_fallback(fallback: uvicorn.Config) -> type[asyncio.Protocol]:
@@ -40,7 +78,7 @@ def h11_with_fallback(fallback: uvicorn.Config) -> type[asyncio.Protocol]:
             if self.timeout_keep_alive_task is not None:
                 self.timeout_keep_alive_task.cancel()
             self.connections.discard(self)
-            protocol = AutoHTTPProtocol(**self._fallback_arguments)
+            protocol = _LimitedFallback(**self._fallback_arguments)
             self.transport.set_protocol(protocol)
             protocol.connection_made(self.transport)
             protocol.data_received(data)

@@ -1,0 +1,59 @@
+"""`embedq web` limits the URL and headers of each request, with both parsers."""
+
+import socket
+from contextlib import contextmanager, suppress
+from http.client import parse_headers
+
+import pytest
+
+from embedq import Broker
+from embedq.web.http_parser import HEAD_BYTES
+from tests.app.web_server import run_server
+from tests.platforms import needs
+from tests.processes import TIMEOUT_S
+
+HOST = b"Host: localhost\r\n"
+
+
+def request(padding=0, body=b""):
+    head = b"HEAD /static/icon.svg HTTP/1.1\r\n%sContent-Length: %d\r\nX-Trace: %s\r\n\r\n"
+    return head % (HOST, len(body), b"x" * padding) + body
+
+
+@contextmanager
+def connect(port, hosts):
+    """Yield a function that sends data and returns the next status, or None after a reset."""
+
+    def send(data):
+        with suppress(ConnectionError):
+            client.sendall(data)
+            status = int(responses.readline().split()[1])
+            parse_headers(responses)
+            return status
+        return None
+
+    with (
+        socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client,
+        client.makefile("rb") as responses,
+    ):
+        assert send(request().replace(HOST, HOST * hosts)) == 200
+        yield send
+
+
+@pytest.mark.slow
+@needs("fork")
+def test_limit_applies_to_each_request_with_both_parsers(tmp_path):
+    allowed, with_body = request(HEAD_BYTES - 200), request(body=bytes(2 * HEAD_BYTES))
+    incomplete = request(2 * HEAD_BYTES).rstrip()
+    with Broker(tmp_path / "shop.db"):
+        pass
+    with run_server(tmp_path, ["embedq", "web", "--port=PORT"]) as (_, port):
+        for hosts in (2, 1):  # A repeated Host header selects httptools.
+            with connect(port, hosts) as send:
+                assert [send(each) for each in (allowed, with_body, allowed)] == [200] * 3
+                assert [send(with_body + allowed + allowed), send(b""), send(b"")] == [200] * 3
+                assert send(request(HEAD_BYTES)) in {400, None}
+            for earlier in (request(), with_body):
+                with connect(port, hosts) as send:
+                    assert send(earlier + incomplete[:100]) == 200
+                    assert send(incomplete[100:]) in {400, None}
