@@ -122,8 +122,11 @@ class Access(AliasOverrides):
         self.retries_puts = False
         #: Whether that includes the puts which a full queue rejects.
         self.retries_rejected = False
+        #: Whether the listener is stopping, and the number of pending puts that began since then.
+        self.is_stopping = False
+        self.late_puts = 0
         #: The puts whose queue is being looked up, by queue name.
-        self._unresolved: dict[str, list[tuple[Draft, PendingPut]]] = {}
+        self._unresolved: dict[str, list[tuple[Draft, PutCallback]]] = {}
 
     @property
     def admin(self) -> Admin:
@@ -170,7 +173,10 @@ class Access(AliasOverrides):
         self.pending_bytes += size
         self._begin()
 
-        stored = PendingPut(self, then, size)
+        stored: PutCallback = PendingPut(self, then, size)
+        if self.is_stopping:
+            self.late_puts += 1
+            stored = partial(self._late_put_done, stored)
         if refusal is not None:
             self._network.soon(lambda: stored(refusal))
             return
@@ -230,6 +236,10 @@ class Access(AliasOverrides):
         if self.is_closed and isinstance(result, EmbedqError):
             self._counts["put_failed", "gone"] += 1
         self._complete(then, result)
+
+    def _late_put_done(self, stored: PutCallback, result: Receipt | EmbedqError) -> None:
+        self.late_puts -= 1
+        stored(result)
 
     def _check_put(self, queue: str, size: int) -> EmbedqError | None:
         if size > self._max_body_bytes:

@@ -89,6 +89,10 @@ class PutBatcher:
         placeholder.add_done_callback(self._tasks.discard)
         return placeholder
 
+    def is_blocked(self, owner: Producer) -> bool:
+        """Return whether a put of a producer waits for capacity or for its retry."""
+        return any(each.is_blocked for each in self._backlogs.get(owner, {}).values())
+
     def cancel_blocked(self, owner: Producer) -> None:
         """Fail a closed producer's puts that wait for capacity, so that they cannot pile up.
 

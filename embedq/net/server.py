@@ -29,9 +29,11 @@ from embedq.net.config import AllowList, Endpoint, Options
 from embedq.net.limits import NetLimits
 from embedq.net.network import Network
 from embedq.net.queues import QueueCreator
+from embedq.net.shutdown import Shutdown
 from embedq.net.stream import Stream, StreamHandler, WriteCallback
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
+from embedq.platform.sockets import READABLE, new_poller
 from embedq.support.fork import immortalise, on_fork
 from embedq.support.log_entries import LogEntry
 from embedq.support.printable import escape_controls
@@ -186,6 +188,11 @@ class Connection(AliasOverrides, StreamHandler):
     def has_unread(self) -> bool:
         """Whether unread input exists, which closing would discard."""
         return self.stream.has_unread
+
+    @property
+    def has_unprocessed(self) -> bool:
+        """Whether the session has yet to process unread input or an incomplete frame."""
+        return not self._closing and (self._frame_started_at is not None or self.has_unread)
 
     @property
     def is_backpressured(self) -> bool:
@@ -573,6 +580,9 @@ class Site(AliasOverrides):
         #: Set in `Transport.open` if a graceful close means success. Connections are then reset on
         #: close unless the session calls `reset_if_killed(on=False)`.
         self.end_confirms = False
+        #: Set in `Transport.open` if no put is confirmed. A stop then reads the waiting input
+        #: first, so sessions must not subscribe while `is_draining` is true.
+        self.reads_at_stop = False
         self.connections: dict[Connection, None] = {}
         self.per_host: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
@@ -585,7 +595,6 @@ class Site(AliasOverrides):
         self._bound: list[socket.socket] = []
         self._socket_file_id: tuple[int, int] | None = None
         self._timeout_timer: Timer | None = None
-        self._empty: asyncio.Future[None] | None = None
         self._grace_ended = asyncio.Event()
         #: Closed connections whose puts are still retried. Only those puts refer to them.
         self._retrying: WeakSet[Access] = WeakSet()
@@ -613,6 +622,14 @@ class Site(AliasOverrides):
     def is_congested(self) -> bool:
         """Whether many half-closed connections are waiting for their operations."""
         return len(self.connections) - self.per_host.total() > _MAX_HALF_CLOSED
+
+    @property
+    def has_waiting_clients(self) -> bool:
+        """Whether clients have connected, but have not been accepted yet."""
+        poller = new_poller()
+        for sock in self._bound:
+            poller.register(sock.fileno(), READABLE)
+        return bool(self._bound and poller.poll(0))
 
     def share(self, make: Callable[[], S]) -> S:
         """Return state shared by the broker's listeners of this protocol, calling `make` once."""
@@ -756,21 +773,7 @@ class Site(AliasOverrides):
     async def drain(self, grace_s: float) -> int:
         """Close all connections. Return how many had to be aborted after `grace_s` seconds."""
         self.is_draining = True
-        await self.stop_accepting()
-        for connection in list(self.connections):
-            connection.drain()
-        aborted = 0
-        if self.connections:
-            self._empty = asyncio.get_running_loop().create_future()
-            grace_ended = asyncio.ensure_future(self._grace_ended.wait())
-            either = (self._empty, grace_ended)
-            await asyncio.wait(either, timeout=grace_s, return_when=asyncio.FIRST_COMPLETED)
-            grace_ended.cancel()
-            aborted = len(self.connections)
-            for connection in list(self.connections):
-                connection.abort("drain")
-            if self.connections:
-                await asyncio.wait([self._empty], timeout=1.0)
+        aborted = await Shutdown(self, grace_s, self._grace_ended).run(self._retrying)
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()
         self._stop_retrying()
@@ -797,7 +800,7 @@ class Site(AliasOverrides):
         """Register a connection, or return the reason for refusing it."""
         limits, host = self.limits, connection.host
         refusal = None
-        if self.is_draining:
+        if self.is_draining and not (self.reads_at_stop and self._bound):
             refusal = "draining"
         elif self.allow is not None and not self.allow.has(host):
             refusal = "address"
@@ -810,6 +813,7 @@ class Site(AliasOverrides):
             self.emit("connection_refused", connection, reason=refusal)
             return refusal
         self.connections[connection] = None
+        connection.broker.is_stopping = self.is_draining
         self.network.free_sockets -= 1
         self.per_host[host] += 1
         self.count("accepted")
@@ -880,8 +884,6 @@ class Site(AliasOverrides):
             self._warn_once(connection, cause, "expected the rest of a frame; check its lengths")
         self.bytes_in += connection.stream.bytes_in
         self.bytes_out += connection.stream.bytes_out
-        if self._empty is not None and not self.connections and not self._empty.done():
-            self._empty.set_result(None)
 
     def report_fault(self, connection: Connection, code: str, text: str) -> None:
         """Count a protocol or session error, emit `connection_faulty`, and warn once per code."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from embedq.net.tls import TLSError, TLSLayer
-from embedq.platform.sockets import has_readable_bytes, reset_at_close
+from embedq.platform.sockets import has_readable_bytes, has_received_eof, reset_at_close
 
 
 class StreamHandler:
@@ -207,6 +207,17 @@ class Stream(asyncio.BufferedProtocol):
             return True
         sock = self._transport.get_extra_info("socket")
         return sock is not None and sock.fileno() >= 0 and has_readable_bytes(sock.fileno())
+
+    @property
+    def has_received_eof(self) -> bool:
+        """Whether the client's EOF is known to have reached the kernel, even if it is unread."""
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        return sock is not None and sock.fileno() >= 0 and has_received_eof(sock.fileno())
+
+    @property
+    def is_in_handshake(self) -> bool:
+        """Whether the client has begun a TLS handshake that is not complete."""
+        return self._tls is not None and self.bytes_in > 0 and not self._tls.is_ready
 
     @property
     def has_partial_record(self) -> bool:

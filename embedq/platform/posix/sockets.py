@@ -80,6 +80,15 @@ def has_readable_bytes(fd: int) -> bool:
     return any(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))
 
 
+def has_received_eof(fd: int) -> bool:
+    """Return whether the peer's EOF has arrived, even behind unread bytes. False if unknown."""
+    if not hasattr(select, "POLLRDHUP"):
+        return False
+    poller = new_poller()
+    poller.register(fd, select.POLLRDHUP)
+    return bool(poller.poll(0))
+
+
 def peer_pid(fd: int) -> int | None:
     """Return the pid of a Unix socket's peer, or None if it is unavailable.
 

@@ -100,6 +100,10 @@ def has_readable_bytes(fd: int) -> bool:
         sock.detach()
 
 
+def has_received_eof(_fd: int, /) -> bool:
+    return False
+
+
 def peer_pid(_fd: int, /) -> int | None:
     return None
 

@@ -218,7 +218,7 @@ class PhpmqSession(Session):
         """Release the held messages, then subscribe with the new window."""
         for queue in self._close_windows(event):
             self._windows.pop(queue).release()
-        if event.window and not self._has_ended:
+        if event.window and not (self._has_ended or self._connection.site.is_draining):
             self._windows[event.queue] = self._broker.subscribe(
                 from_wire(event.queue),
                 partial(self._deliver, event.queue),

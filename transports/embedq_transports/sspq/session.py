@@ -152,7 +152,8 @@ class SspqSession(Session):
         if self._connection.broker.pending_puts:
             # No CONFIRM can follow, and a blocked put may need the message to be consumed.
             self._requeue_held("end")
-        elif self._waiting is None:
+        elif self._waiting is None or self._connection.site.is_draining:
+            self.draining()
             self._connection.finish("end")
         elif isinstance(self._waiting, Subscription):
             self._connection.broker.take(self._config.queue, 1, self._last_try)
