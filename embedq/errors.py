@@ -475,3 +475,19 @@ def invalid_value(
 
 
 shown = short_repr  # Compatibility alias (0.1.0).
+
+
+def is_refused_at_exit(error: BaseException) -> bool:
+    """Return whether Python has refused a thread or an executor because the main thread ended.
+
+    Only the message distinguishes these errors from that of the thread limit.
+    """
+    endings = ("interpreter shutdown", "after shutdown")
+    return isinstance(error, RuntimeError) and str(error).endswith(endings)
+
+
+def add_join_hint(error: BaseException) -> None:
+    """Add the remedy to the message of an error for which `is_refused_at_exit` is true."""
+    if is_refused_at_exit(error):
+        hint = "call Thread.join() in the main thread for each thread that uses the broker"
+        error.args = (f"{error}, because the main thread has ended; {hint}",)

@@ -108,8 +108,9 @@ class Maintenance:
 
     def start(self) -> None:
         """Start the maintenance thread."""
-        self._thread = threading.Thread(target=self._run, name="embedq-maintenance", daemon=True)
-        self._thread.start()
+        thread = threading.Thread(target=self._run, name="embedq-maintenance", daemon=True)
+        thread.start()
+        self._thread = thread  # `stop` cannot join a thread that has failed to start
 
     def _run(self) -> None:
         try:

@@ -14,7 +14,7 @@ from time import sleep
 from typing import Any, Final, TypeVar
 
 from embedq.broker.backend import Backend, GroupHandle
-from embedq.errors import EmbedqError, ListenFailed
+from embedq.errors import EmbedqError, ListenFailed, add_join_hint
 from embedq.net.dispatch import Dispatcher
 from embedq.net.errors import log_callback_error, result_or_error
 from embedq.net.pacing import WaitBudget
@@ -25,6 +25,7 @@ from embedq.net.timers import Timers
 from embedq.platform.sockets import MAX_LOOP_SOCKETS, SELECTOR_LOOP
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.disk import descriptors
+from embedq.support.executors import add_fallback_executor
 
 _log = logging.getLogger("embedq.net")
 #: Minimum interval between accept warnings for one listener.
@@ -116,7 +117,11 @@ class Network:
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="embedq-net", daemon=True)
         reserve_standard_descriptors()
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            add_join_hint(error)
+            raise
         self._ready.wait()
         if self._failure is not None:
             raise ListenFailed(
@@ -153,6 +158,7 @@ class Network:
 
     def _set_up(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
+        add_fallback_executor(loop)
         self.loop.set_exception_handler(self.accept_errors.handle)
         self._stopped = self.loop.create_future()
         self.names = QueueResolver(self.backend, self.loop)

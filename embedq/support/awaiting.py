@@ -31,7 +31,8 @@ Timer = asyncio.TimerHandle | asyncio.Timeout
 _TASKS: Final = "asyncio.tasks"
 _GROUPS: Final = "asyncio.taskgroups"
 _EXECUTOR: Final = "concurrent.futures.thread"
-_THREAD_MODULES: Final = frozenset({"threading", "queue", _EXECUTOR})
+_EXECUTORS: Final = (_EXECUTOR, "embedq.support.executors")
+_THREAD_MODULES: Final = frozenset({"threading", "queue", *_EXECUTORS})
 #: A task in one of these modules can wait for another task as well as for a callback.
 _SYNCHRONIZATION: Final = frozenset({"asyncio.locks", "asyncio.queues"})
 #: nest_asyncio replaces `asyncio.Task` with the Python class, so tasks can have either class.
@@ -275,7 +276,7 @@ def executor_call() -> ExecutorFuture[Any] | None:
 
 def _call_of(frame: FrameType | None) -> ExecutorFuture[Any] | None:
     while frame := frame and frame.f_back:
-        if _module(frame) == _EXECUTOR:
+        if _module(frame) in _EXECUTORS:
             future = getattr(frame.f_locals.get("self"), "future", None)
             if isinstance(future, ExecutorFuture):
                 return future

@@ -41,7 +41,9 @@ JOB_MODULES: Final = (
     "embedq.storage.read.outbox",
     "embedq.support.cancellation",
     "embedq.support.equivalents",
+    "embedq.support.executors",
     "embedq.workers.interrupts",
+    "embedq.workers.main_module",
     "embedq.workers.options",
     "encodings.ascii",
     "encodings.idna",  # for host names

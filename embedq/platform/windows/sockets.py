@@ -8,6 +8,7 @@ import select
 import socket
 import struct
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -58,6 +59,9 @@ class _SelectPoller:
 def new_background_loop() -> asyncio.AbstractEventLoop:
     """Create it on another thread. On the main thread, it would replace the signal wakeup fd."""
     import asyncio  # noqa: PLC0415  # slow to import
+
+    if threading.current_thread() is not threading.main_thread():
+        return asyncio.new_event_loop()
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415
 
     with ThreadPoolExecutor(1) as executor:

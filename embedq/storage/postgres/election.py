@@ -151,7 +151,8 @@ class Heartbeat:
     def stop(self) -> None:
         """End the thread, and wait for it if it can be in `beat` and is not the caller."""
         self._stopping.set()
-        if not self._is_reporting and self._thread is not threading.current_thread():
+        can_join = self._thread.is_alive() and self._thread is not threading.current_thread()
+        if can_join and not self._is_reporting:
             self._thread.join()
 
 

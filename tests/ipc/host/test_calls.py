@@ -158,6 +158,7 @@ def test_call_during_interpreter_shutdown_is_left_for_the_next_host(
     with monkeypatch.context() as disposition:
         # concurrent.futures sets this flag at interpreter shutdown.
         disposition.setattr("concurrent.futures.thread._shutdown", True)
+        disposition.setattr("threading.enumerate", list)  # no thread delays the exit
         n = peer.n()
         request = protocol.Call(n, "echo", msgspec.Raw(msgspec.msgpack.encode("x")))
         peer.send(request)

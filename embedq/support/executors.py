@@ -1,0 +1,133 @@
+"""Thread pools that keep working while a non-daemon thread outlives the main thread.
+
+Once the main thread has ended, `ThreadPoolExecutor` refuses calls and its first import fails.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar
+
+from embedq.errors import add_join_hint, is_refused_at_exit
+from embedq.support.locks import new_lock
+
+if TYPE_CHECKING:
+    import asyncio
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: The largest size of asyncio's default executor.
+_LOOP_THREADS: Final = 32
+#: The message of `ThreadPoolExecutor`, for which a host leaves the request to the next host.
+_REFUSAL: Final = "cannot schedule new futures after shutdown"
+
+
+class _Call(NamedTuple):
+    future: futures.Future[Any]  # `embedq.support.awaiting` reads it from the frame of `run`
+    function: Callable[[], object]
+
+    def run(self) -> None:
+        if self.future.set_running_or_notify_cancel():
+            try:
+                self.future.set_result(self.function())
+            except BaseException as error:  # noqa: BLE001 - the future raises it
+                self.future.set_exception(error)
+
+
+class ThreadPool(futures.Executor):
+    """A `ThreadPoolExecutor` that falls back to daemon threads after the main thread has ended."""
+
+    def __init__(self, size: int, name: str) -> None:
+        self._size, self._name, self._lock = size, name, new_lock()
+        self._calls: deque[_Call] = deque()
+        self._threads: set[threading.Thread] = set()
+        self._is_closed = False
+        self._standard: futures.Executor | None = None
+        with suppress(RuntimeError, ImportError):
+            self._standard = futures.ThreadPoolExecutor(size, name)
+
+    def submit(
+        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> futures.Future[T]:
+        """Schedule a call. Raises RuntimeError after `shutdown`, or if the process is exiting."""
+        if self._standard is not None:
+            try:
+                return self._standard.submit(fn, *args, **kwargs)
+            except RuntimeError as error:
+                if not is_refused_at_exit(error):
+                    raise
+        call = _Call(futures.Future(), partial(fn, *args, **kwargs))
+        with self._lock:
+            if self._is_closed or not _is_exit_delayed():
+                raise RuntimeError(_REFUSAL)
+            if len(self._threads) < self._size:
+                self._start_thread()
+            self._calls.append(call)
+        return call.future
+
+    def _start_thread(self) -> None:
+        thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            if threading.main_thread().is_alive():  # An ordinary exit is joining idle executors.
+                raise RuntimeError(_REFUSAL) from error
+            add_join_hint(error)
+            raise
+        self._threads.add(thread)
+
+    def _work(self) -> None:
+        if self._size == 1 and self._standard is not None:
+            self._standard.shutdown()  # waits for the earlier calls, which keeps the order
+        while True:
+            with self._lock:
+                if not self._calls:
+                    self._threads.remove(threading.current_thread())
+                    return
+                call = self._calls.popleft()
+            call.run()
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
+        """Refuse further calls; see `Executor.shutdown`."""
+        with self._lock:
+            self._is_closed = True
+            while cancel_futures and self._calls:
+                self._calls.pop().future.cancel()
+        if self._standard is not None:
+            self._standard.shutdown(wait, cancel_futures=cancel_futures)
+        if wait:
+            for thread in self._threads.copy():
+                thread.join()
+
+
+def _is_exit_delayed() -> bool:
+    main = threading.main_thread()
+    return any(not thread.daemon and thread is not main for thread in threading.enumerate())
+
+
+def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
+    """Give the same fallback to the default executor of a loop that embedq has created.
+
+    `set_default_executor` cannot do that, because it needs the import of `ThreadPoolExecutor`.
+    """
+    original, fallback = loop.run_in_executor, ThreadPool(_LOOP_THREADS, "embedq-executor")
+
+    def run_in_executor(
+        executor: futures.Executor | None, func: Callable[..., T], *args: object
+    ) -> asyncio.Future[T]:
+        try:
+            return original(executor, func, *args)
+        except (RuntimeError, ImportError) as error:
+            # A thread gets ImportError if the import fails on another thread at the same time.
+            if executor is None and (isinstance(error, ImportError) or is_refused_at_exit(error)):
+                return original(fallback, func, *args)
+            raise
+
+    with suppress(AttributeError):  # A third-party loop can be immutable.
+        loop.run_in_executor = run_in_executor  # type: ignore[method-assign]

@@ -1,0 +1,205 @@
+"""Brokers keep working while a non-daemon thread outlives the main thread."""
+
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+
+import pytest
+
+from embedq import Broker, EmbedqError
+from embedq.support.executors import ThreadPool
+from tests.processes import TIMEOUT_S, kill_after, line_of, run
+
+STARTS_LATE_THREADS = not (3, 12) <= sys.version_info < (3, 12, 3)
+needs_late_threads = pytest.mark.skipif(
+    not STARTS_LATE_THREADS, reason="only on a Python that starts threads during its exit"
+)
+
+SHOP = """
+import asyncio, socket, sys
+from embedq import Broker, step
+
+broker = Broker(sys.argv[1])
+
+@broker.job
+def in_thread():
+    return 1
+
+@broker.job(pool="process", concurrency=1)
+def in_process():
+    return 2
+
+@broker.job
+async def in_task():
+    return 3
+
+@broker.job
+async def with_steps():
+    return sum(await asyncio.gather(*[asyncio.to_thread(step, x, lambda: 2) for x in "ab"]))
+
+def serve():
+    if not broker.running:
+        broker.start()
+    handles = [job.enqueue() for job in (in_thread, in_process, in_task, with_steps)]
+    assert [handle.result() for handle in handles] == [1, 2, 3, 4]
+    orders = broker.queue("orders", bytes)
+    listener = broker.listen("sspq://127.0.0.1:0?queue=orders")
+    with socket.create_connection(listener.address) as client:
+        client.sendall(bytes.fromhex("55995e0300000003") + b"tea")
+        assert orders.get(None).body == b"tea"
+    print("serving", flush=True)
+    sys.stdin.read()
+"""
+LATE = """
+import threading
+
+def work():
+    threading.main_thread().join()
+    {}
+
+threading.Thread(target=work).start()
+"""
+START = "import shop; shop.broker.start(); shop.broker.wait_until_served()\n"
+#: Python joins an executor's threads before it marks the main thread as ended.
+IN_EXECUTOR = """
+import contextlib, time
+from concurrent.futures import ThreadPoolExecutor
+
+def work():
+    with contextlib.suppress(RuntimeError):
+        while executor.submit(int):
+            time.sleep(0.01)
+    shop.serve()
+
+executor = ThreadPoolExecutor(1)
+executor.submit(work).add_done_callback(lambda future: future.result())
+"""
+#: Makes every version of Python behave like 3.12.1.
+REFUSE_THREADS = """
+import threading
+
+def start(thread, start=threading.Thread.start):
+    if not threading.main_thread().is_alive():
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+    start(thread)
+
+threading.Thread.start = start
+"""
+
+
+@contextmanager
+def serving(folder, script, location):
+    """Run a script, which must exit when its input ends. Yield the file of its error output."""
+    (folder / "shop.py").write_text(SHOP)
+    command, log = [sys.executable, "-c", script, str(location)], folder / "log.txt"
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}
+    with (
+        log.open("w") as errors,
+        subprocess.Popen(command, cwd=folder, stderr=errors, text=True, **options) as process,
+    ):
+        assert line_of(process) == "serving\n", log.read_text()
+        with kill_after(process, TIMEOUT_S):
+            yield log
+            process.communicate()
+    assert process.returncode == 0
+
+
+@pytest.mark.slow
+@needs_late_threads
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(LATE.format("import shop; shop.serve()"), id="new broker"),
+        pytest.param(START + LATE.format("shop.serve()"), id="running broker"),
+        pytest.param(START + IN_EXECUTOR, id="thread of an executor"),
+    ],
+)
+def test_host_serves_until_the_last_thread_ends(tmp_path, location, script):
+    with serving(tmp_path, script, location) as log, Broker(location, role="client") as client:
+        queue = client.queue("events")
+        queue.put("other")
+        assert queue.stats().length == 1
+        assert queue.get(TIMEOUT_S).body == "other"
+        assert log.read_text() == ""
+    assert "Traceback" not in log.read_text()  # An exit without a stop can log the killed worker.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "call"),
+    [
+        ("", "broker.queue('q').put(1)"),
+        ("broker.wait_until_served(); broker.queue('q').consumer(lambda _: 0)", "broker.start()"),
+        ("broker.start()", "broker.listen('sspq://127.0.0.1:0?queue=q')"),
+        ("import asyncio", "asyncio.new_event_loop().run_until_complete(broker.__aenter__())"),
+    ],
+)
+def test_error_says_to_join_the_thread_if_python_starts_no_threads(location, before, call):
+    script = f"import embedq; broker = embedq.Broker({str(location)!r}); {before}"
+    command = [sys.executable, "-c", script + REFUSE_THREADS + LATE.format(call)]
+    ended = run(command, capture_output=True, text=True)
+    assert "Thread.join()" in ended.stderr
+
+
+@pytest.mark.slow
+@needs_late_threads
+def test_worker_process_imports_a_script_that_has_ended(tmp_path):
+    (tmp_path / "app.py").write_text("""
+import threading
+from embedq import Broker
+
+broker = Broker("q.db")
+queue = broker.queue("q")
+
+@queue.consumer(pool="process", concurrency=1)
+def handle(body):
+    print(body, flush=True)
+
+def work():
+    threading.main_thread().join()
+    with broker:
+        queue.put("handled")
+        queue.join()
+
+if __name__ == "__main__":
+    threading.Thread(target=work).start()
+""")
+    ended = run([sys.executable, "app.py"], cwd=tmp_path, capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "handled\n", "")
+
+
+@pytest.mark.slow
+def test_client_gets_the_error_of_a_host_that_can_start_no_threads(tmp_path, path):
+    script = "import embedq, sys; broker = embedq.Broker(sys.argv[1]); broker.wait_until_served()"
+    script += "; embedq.Broker(sys.argv[1]).queue('q').put(0)"  # starts the writer thread
+    script += REFUSE_THREADS + LATE.format("print('serving', flush=True); sys.stdin.read()")
+    with (
+        serving(tmp_path, script, path),
+        pytest.raises(EmbedqError, match=r"Thread\.join\(\)"),
+        Broker(path, role="client") as client,
+    ):
+        client.queue("q").put(1)
+
+
+@pytest.mark.parametrize("cancel", [False, True])
+def test_pool_of_one_thread_keeps_the_order_when_the_main_thread_ends(monkeypatch, cancel):
+    pool, calls, release = ThreadPool(1, "test"), [], threading.Event()
+    began = threading.Event()
+    first = pool.submit(lambda: (began.set(), release.wait(TIMEOUT_S), calls.append(0)))
+    assert began.wait(TIMEOUT_S)
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+    monkeypatch.setattr("embedq.support.executors._is_exit_delayed", lambda: True)
+    for number in (1, 2, 3):
+        pool.submit(calls.append, number)
+    failed = pool.submit(int, "x")
+    pool.shutdown(wait=False, cancel_futures=cancel)
+    release.set()
+    pool.shutdown()
+    assert first.done()
+    if cancel:
+        assert (calls, failed.cancelled()) == ([0], True)
+    else:
+        assert (calls, type(failed.exception(0))) == ([0, 1, 2, 3], ValueError)
+    with pytest.raises(RuntimeError):
+        pool.submit(int)
