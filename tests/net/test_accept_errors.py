@@ -79,6 +79,9 @@ def test_descriptor_exhaustion_is_logged_once_per_listener(end):
         _, stderr = process.communicate(timeout=60)
     assert process.returncode == 0, stderr
     lines = stderr.splitlines()
+    if end == "stops":  # the clients that were never accepted may have sent messages
+        for _ in urls:
+            assert "stopped before it had read all input" in lines.pop(), stderr
     assert len(lines) == len(urls), stderr
     for url in urls:
         (line,) = [line for line in lines if line.startswith(url)]
