@@ -34,11 +34,12 @@ def record_start(delivery: Delivery[bytes]) -> None:
 async def arecord_start(delivery: Delivery[bytes]) -> None:
     """Async variant of `record_start`."""
     import asyncio  # noqa: PLC0415  # lazy import
-    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415  # lazy import
+
+    from embedq.support.executors import ThreadPool  # noqa: PLC0415  # lazy import
 
     run_id, loop = _new_run_id(), asyncio.get_running_loop()
     # One thread keeps the requests in order, and other jobs can occupy the default executor.
-    thread = ThreadPoolExecutor(1, "embedq-start-marker")
+    thread = ThreadPool(1, "embedq-start-marker")
     try:
         await loop.run_in_executor(thread, _save_marker, delivery, run_id)
     except (Exception, asyncio.CancelledError):

@@ -17,10 +17,12 @@ needs_late_threads = pytest.mark.skipif(
 )
 
 SHOP = """
-import asyncio, socket, sys
+import asyncio, socket, sqlite3, sys
 from embedq import Broker, step
+from embedq.app.outbox.transfer import BATCH_ROWS
 
 broker = Broker(sys.argv[1])
+broker.outbox(lambda: sqlite3.connect("shop.db")).create_table()
 
 @broker.job
 def in_thread():
@@ -30,7 +32,7 @@ def in_thread():
 def in_process():
     return 2
 
-@broker.job
+@broker.job(at_most_once=True)
 async def in_task():
     return 3
 
@@ -48,6 +50,9 @@ def serve():
     with socket.create_connection(listener.address) as client:
         client.sendall(bytes.fromhex("55995e0300000003") + b"tea")
         assert orders.get(None).body == b"tea"
+    with sqlite3.connect("shop.db") as db:
+        orders.put_many([b"coffee"] * BATCH_ROWS, transaction=db)
+    assert orders.get(None).body == b"coffee"
     print("serving", flush=True)
     sys.stdin.read()
 """

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar
@@ -14,6 +13,7 @@ from embedq.app.outbox.connections import driver_of, in_current_transaction, in_
 from embedq.app.outbox.drivers import django_alias, is_instance
 from embedq.app.outbox.table import DIALECTS, Dialect, Execute
 from embedq.errors import InvalidOption, short_repr
+from embedq.support.executors import ThreadPool
 from embedq.workers.thread_pool import running_loop
 
 T = TypeVar("T")
@@ -272,7 +272,7 @@ def in_django_transaction(connection: Any) -> bool:
 def _outside_loop(function: Callable[[], T]) -> T:
     if running_loop() is None:
         return function()
-    with ThreadPoolExecutor(1) as executor:
+    with ThreadPool(1, "embedq-outbox-query") as executor:
         return executor.submit(function).result()
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from embedq.app.backend import BackendHolder
@@ -23,6 +22,7 @@ from embedq.ids import MessageIds
 from embedq.limits import MIB
 from embedq.names import check_queue_name
 from embedq.storage.read.outbox import OutboxMessage
+from embedq.support.executors import ThreadPool
 
 _log = logging.getLogger("embedq.outbox")
 
@@ -102,7 +102,7 @@ class Transfer:
         stored: list[str] = []
         if len(batch) == BATCH_ROWS:
             # For a backlog, delete the previous batch and select the next one during each put.
-            with ThreadPoolExecutor(1, "embedq-outbox-put") as executor:
+            with ThreadPool(1, "embedq-outbox-put") as executor:
                 for _ in range(_BATCHES_PER_PASS):
                     put = executor.submit(self._put, outbox, queue, batch, limit)
                     self._table.delete(stored)
