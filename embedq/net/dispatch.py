@@ -511,16 +511,20 @@ class Dispatcher:
                 self._changed.clear()
                 self._remove_closed()
                 free = self._capacity()
-                # The first claim for a subscription does not wait. It is thus ordered with takes,
-                # and an empty take proves that nothing was ready for the subscription either.
-                is_new, self._has_new_subscription = self._has_new_subscription, False
-                if self._settlements or self._takes or (is_new and free and not self._claiming):
+                # Claims for a new subscription start to wait only after an empty one. Until then,
+                # they are ordered with takes, so an empty take proves that nothing was ready for
+                # the subscription either.
+                is_new = self._has_new_subscription and free and not self._claiming
+                self._has_new_subscription = False
+                if self._settlements or self._takes or is_new:
                     settled = self.settled
                     try:
-                        await self._step(0 if self._claiming else free)
+                        may_have_more = await self._step(0 if self._claiming else free)
                     finally:
                         if settled is not None and not settled.done():
                             settled.set_result(None)
+                    if is_new and may_have_more:
+                        self._has_new_subscription = True
                 elif free and self._claiming is None:
                     self._claiming = self._network.start(self._claim(free))
                 elif self._claiming is not None and not free:
@@ -559,12 +563,15 @@ class Dispatcher:
             self._claiming = None
             self._changed.set()
 
-    async def _step(self, free: int) -> None:
+    async def _step(self, free: int) -> bool:
         """Apply the queued settlements and claim messages in one commit.
 
         If any settlement is a release, nothing is claimed: a claim in the same commit would skip
         the released message and deliver out of order. Takes also wait for settlements that
         can make a message ready: nacks, and those that unblock an ordering key.
+
+        Returns:
+            Whether more messages may be ready: False after an empty claim or an error.
         """
         settlements, self._settlements = self._settlements, []
         takes: list[TakeRequest] = []
@@ -580,18 +587,19 @@ class Dispatcher:
             self._changed.set()
         else:
             takes, self._takes = list(self._takes), deque()
-        wanted = sum(take.limit for take in takes)
+        limit = free + sum(take.limit for take in takes)
         pairs = [(each.lease, each.disposition) for each in settlements]
         try:
-            leases = await self._settle_and_claim(pairs, wanted + free, 0.0, settlements)
+            leases = await self._settle_and_claim(pairs, limit, 0.0, settlements)
         except EmbedqError as error:
             for take in takes:
                 take.then(error)
             self._fail(error)
-            return
+            return False
         if acked:
             self.wait_budget.earn(acked, now() - started)
         self._dispatch(leases, takes)
+        return bool(leases) or not limit
 
     async def _settle_and_claim(
         self,
@@ -662,9 +670,14 @@ class Dispatcher:
                     unused.release()
 
     def _distribute(self, leases: deque[Lease], takes: deque[TakeRequest]) -> None:
-        """Remove each lease and take request from its deque once it has been served."""
+        """Remove each lease and take request from its deque once it has been served.
+
+        A claim can return fewer messages than are ready, for example after large bodies. Only an
+        empty claim therefore gives empty results. Otherwise, unserved takes share the next claim.
+        """
         self._adjust_claim_limit(len(leases), sum([len(lease.message.body) for lease in leases]))
-        while takes:
+        is_empty = not leases
+        while takes and (leases or is_empty):
             take = takes[0]
             result = [
                 self._deliver(lease, take.access, None) for lease in islice(leases, take.limit)
