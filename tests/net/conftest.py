@@ -11,6 +11,7 @@ from embedq import Broker
 from embedq.app.listeners import BrokerListener
 from embedq.net import NetLimits, sockets
 from tests.net.lines import LINES
+from tests.net.loop_errors import loop_errors  # noqa: F401
 
 
 @pytest.fixture

@@ -132,7 +132,7 @@ def test_warning_names_the_exhausted_resource(listener, caplog, error_number, hi
     assert hint in record.message
 
 
-def test_other_errors_go_to_the_default_handler(listener, caplog):
+def test_other_errors_go_to_the_default_handler(listener, caplog, loop_errors):
     fail(listener, exception=ValueError("of a callback"))
     fail_accept(listener, errno.EPERM)
     with socket.socket() as foreign:
@@ -140,3 +140,5 @@ def test_other_errors_go_to_the_default_handler(listener, caplog):
     fail(listener)
     assert [record.name for record in caplog.records] == ["asyncio"] * 4
     assert "of a callback" in caplog.text
+    assert len(loop_errors) == 4
+    loop_errors.clear()
