@@ -107,7 +107,7 @@ class Delivery(AliasOverrides):
     @property
     def id(self) -> str:
         """The message id: 32 hexadecimal characters, the same in every delivery."""
-        return self.dispatcher.backend.ids.encode(self.lease.seq)
+        return (self.lease.ids or self.dispatcher.backend.ids).encode(self.lease.seq)
 
     @property
     def seq(self) -> int:
@@ -438,7 +438,7 @@ class Dispatcher:
         first = {each.ordering_key: each.lease for each in reversed(held)}
         last = {each.ordering_key: each.seq for each in held}
         last.pop(None, None)
-        heads = [KeyHead(first[key].seq, first[key].counter, seq) for key, seq in last.items()]
+        heads = [KeyHead(first[key].seq, first[key].token, seq) for key, seq in last.items()]
         group, claim = self.group, self.backend.admin.claim_successors
         try:
             claimed = await asyncio.to_thread(
@@ -451,7 +451,7 @@ class Dispatcher:
         deliveries = []
         for counter, message in claimed:
             lease = Lease(held[0].lease.group, message.seq, 1, counter, 0.0)
-            lease.message = message
+            lease.message, lease.ids = message, held[0].lease.ids
             self._successors.add(lease)
             deliveries.append(self._deliver(lease, take.access, None))
         take.then(deliveries)
@@ -466,7 +466,7 @@ class Dispatcher:
         released: dict[int, int] = {}
         for lease, disposition, _ in selected:
             self._successors.discard(lease)
-            (acked if isinstance(disposition, Ack) else released)[lease.seq] = lease.counter
+            (acked if isinstance(disposition, Ack) else released)[lease.seq] = lease.token
         group, settle = self.group, self.backend.admin.settle_successors
         failure = None
         try:
