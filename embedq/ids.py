@@ -54,10 +54,10 @@ class MessageIds:
 
     Attributes:
         is_replaced: A client has found the database recreated or restored, and has a new object.
-        previous: The object that this one has replaced.
+        earlier: The objects that this client had before.
     """
 
-    __slots__ = ("_key", "is_replaced", "previous")
+    __slots__ = ("_key", "earlier", "is_replaced")
 
     def __init__(self, key: bytes, previous: "MessageIds | None" = None) -> None:
         if len(key) != KEY_BYTES:
@@ -65,7 +65,7 @@ class MessageIds:
             raise InvalidOption(msg, hint="use the store's key, or new_store_key()")
         self._key = bytes(key)
         self.is_replaced = False
-        self.previous = previous
+        self.earlier: list[MessageIds] = [previous, *previous.earlier] if previous else []
 
     def encode(self, seq: int) -> str:
         """Return the id for `seq`. Raises LimitExceeded if it needs more than 48 bits."""

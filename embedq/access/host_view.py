@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from embedq.broker.monitoring.counts_report import CountsReport
     from embedq.broker.monitoring.history import JobStats, QueueInterval
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
+    from embedq.ids import MessageIds
     from embedq.storage.read.job_logs import AttemptLines
     from embedq.storage.read.job_scan import JobFilter, ScanResult
     from embedq.storage.read.jobs import JobRecord, ScheduleRecord
@@ -36,7 +37,7 @@ _DELIVERY_BATCH: Final = 20
 class HostView:
     """The reads of an open broker, or of a command for a `tcp://` address. See `StoreView`."""
 
-    __slots__ = ("_admin", "_backend", "ids", "now_ms")
+    __slots__ = ("_admin", "_backend", "now_ms")
 
     #: The host's answers are never replaced by stored ones.
     host_error: Exception | None = None
@@ -44,8 +45,12 @@ class HostView:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._admin = backend.admin
-        self.ids = backend.ids
         self.now_ms = backend.now_ms
+
+    @property
+    def ids(self) -> MessageIds:
+        """The ids of the current database."""
+        return self._backend.ids
 
     def host(self) -> AbstractContextManager[Backend | None]:
         """Provide the host."""

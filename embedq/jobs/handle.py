@@ -325,8 +325,9 @@ class JobHandle(Serializable, Generic[R]):
 
     def _stored_record(self) -> JobRecord:
         view = self._broker.holder.view
-        record = view.job_get(job_seq(view.ids, self.id, view.outbox_job))
-        if view.ids.is_replaced:  # the record can be that of another job
+        ids = view.ids
+        record = view.job_get(job_seq(ids, self.id, view.outbox_job))
+        if ids.is_replaced:  # the record can be that of another job
             return self._stored_record()
         return existing(record, self.id)
 

@@ -413,6 +413,11 @@ class Access(AliasOverrides):
             if isinstance(handle, EmbedqError):
                 settled(handle)
                 return
+            if network.backend.ids.earlier:  # a delivery of a replaced database can fill a window
+                for subscription in self.subscriptions:
+                    if (held := subscription.find(message_id)) and not held.lease.token:
+                        held.settle(ending, settled)
+                        return
             try:
                 seq = network.backend.ids.decode(message_id)
             except EmbedqError as error:

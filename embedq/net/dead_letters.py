@@ -86,6 +86,7 @@ class DeadLetterDispatcher:
         self._requests: deque[DeadLetterRequest] = deque()
         self._released: deque[tuple[int, int]] = deque()  # (release time, seq)
         self._cursor = 0  # id of the last row delivered
+        self._ids = network.backend.ids  # identifies the database of those two
         self._is_polling = False
         self._notified = False  # woken since the current query started
         self._cancel_watch: Callable[[], None] | None = None
@@ -155,6 +156,10 @@ class DeadLetterDispatcher:
 
     def _query_done(self, found: _Candidates | EmbedqError) -> None:
         self._is_polling = False
+        if self._ids.is_replaced:
+            self._ids, self._cursor, self._released = self._network.backend.ids, 0, deque()
+            self._poll()
+            return
         if isinstance(found, EmbedqError):
             self._poll_if_notified()
             return

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -176,8 +177,8 @@ class Delivery(AliasOverrides):
         holder = self.holder
         was_full = holder.capacity <= 0
         holder.held.discard(self)
-        if self.subscription is not None:
-            self.subscription.held.pop(self.seq, None)
+        if self.subscription is not None and self.subscription.held.get(self.seq) is self:
+            del self.subscription.held[self.seq]
         if was_full:
             holder.wake_dispatchers()  # the `unacked` limit also blocked its other queues
 
@@ -331,10 +332,13 @@ class Subscription(AliasOverrides):
         """Return the held delivery with this message id, or None."""
         if self.dispatcher is None:
             return None
-        try:
-            return self.held.get(self.dispatcher.backend.ids.decode(message_id))
-        except EmbedqError:
-            return None  # malformed id, or one from another database
+        current = self.dispatcher.backend.ids
+        for ids in (current, *current.earlier):
+            with suppress(EmbedqError):  # malformed id, or one from another database
+                found = self.held.get(ids.decode(message_id))
+                if found is not None and found.id == message_id:
+                    return found
+        return None
 
     def release(self) -> None:
         """Release all held deliveries without counting an attempt."""
@@ -487,7 +491,8 @@ class Dispatcher:
                 self._network.soon(lambda: then(stale))
             return
         delivery.is_settled = True
-        self.held.pop(delivery.seq, None)
+        if self.held.get(delivery.seq) is delivery:  # a new database repeats seqs
+            del self.held[delivery.seq]
         delivery.detach()
         self._enqueue(_Settlement(delivery.lease, disposition, then))
 

@@ -6,7 +6,6 @@ also the same epoch numbers. An epoch is therefore identified by its start time 
 
 from __future__ import annotations
 
-from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -26,7 +25,7 @@ _LAST_QUEUE_AND_GROUP: Final = either(
     "SELECT max((SELECT coalesce(max(id),0) FROM queue),"
     "coalesce((SELECT CAST(value AS INTEGER) FROM meta WHERE key='deleted:queue'),0)),"
     "coalesce((SELECT CAST(seq AS INTEGER) FROM sqlite_sequence WHERE name='consumer_group'),0)",
-    "SELECT NULL,NULL",
+    "SELECT -1,-1",
 )
 _KEPT: Final = 1000
 _GET: Final = f"SELECT {META_BLOB} FROM meta WHERE key='epoch_starts'"
@@ -40,9 +39,9 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     messages: int
     history: int
     dead: int
-    #: Hosts before 0.9.0 remove these two from all records.
-    queues: int | None = None
-    groups: int | None = None
+    #: These two are -1 if unknown. A host before 0.9.0 removes them from all records.
+    queues: int = -1
+    groups: int = -1
 
 
 _decode = msgspec.msgpack.Decoder(list[EpochStart]).decode
@@ -68,10 +67,17 @@ def record_start(db: Connection, epoch: int, last_seq: int) -> list[EpochStart]:
     return starts
 
 
-def has_issued(starts: list[EpochStart], epoch_id: int, queue: int, group: int, seq: int) -> bool:
-    """Return whether the database has had an epoch, and had issued these ids by its end."""
-    for start, end in pairwise(starts):
-        if start.id == epoch_id:
-            limits = (queue, end.queues), (group, end.groups), (seq, end.messages)
-            return all(last is None or id_ <= last for id_, last in limits)
-    return starts[-1].id == epoch_id
+def find_restore(
+    starts: list[EpochStart], epoch_id: int, queue: int, group: int, seq: int
+) -> tuple[int, int] | None:
+    """Return None if the database has had an epoch, and had issued these ids by its end.
+
+    Otherwise, it was restored. Return the highest queue id and group id of the backup.
+    """
+    if starts[-1].id == epoch_id:
+        return None
+    end = next((each for each in starts if each.id > epoch_id and each.queues >= 0), starts[-1])
+    has_ids = queue <= end.queues and group <= end.groups and seq <= end.messages
+    if has_ids and any(each.id == epoch_id for each in starts):
+        return None
+    return end.queues, end.groups

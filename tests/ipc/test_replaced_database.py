@@ -1,19 +1,21 @@
 """A client continues by name after its database was recreated or restored."""
 
+import asyncio
 import logging
 import socket
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 
-from embedq import Broker, GroupNotFound, JobNotFound, StaleLease, current_job, step
+from embedq import Broker, GroupNotFound, JobNotFound, Limits, StaleLease, current_job, step
 from embedq.errors import HostGone
 from embedq.ipc.client import engine
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.storage.sql_store import SEQ_BLOCK
+from tests.interop.phpmq_client import PhpmqClient
 from tests.ipc.replacing import host, replace
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -131,7 +133,7 @@ def test_restart_keeps_leases_and_does_not_create_a_deleted_queue(path, client, 
 
 
 def test_declarations_are_stored_again_unless_removed_or_overridden(path, client):
-    orders = client.queue("orders", max_length=5, max_attempts=7)
+    orders = client.queue("orders", max_length=5, when_full="drop_oldest", max_attempts=7)
     job = client.job(abs, name="job", rate="100/s")
     client.schedule(every="1h", args=(1,))(job)
     with host(path):
@@ -149,6 +151,7 @@ def test_declarations_are_stored_again_unless_removed_or_overridden(path, client
         assert sorted(admin.queues()) == ["job", "orders"]
         info = admin.info("orders")
         assert (info.policy.max_length, info.policy.max_attempts) == (9, 7)
+        assert info.policy.when_full == "block"
         assert [each.name for each in info.groups] == ["audit"]
         assert orders.get(0, group="audit").body == "order"
         assert admin.limits("job", "default") == limits != []
@@ -255,3 +258,122 @@ def test_starting_worker_process_learns_that_the_ids_of_its_parent_are_invalid(p
             worker.open(TIMEOUT_S)
             assert worker.has_rebound is has_rebound
         replace(path)
+
+
+def test_restore_keeps_what_was_changed_or_deleted_before_the_backup(path, client):
+    backup = path.with_name("backup.db")
+    client.queue("orders", max_length=2, when_full="drop_oldest")
+    client.schedule(every="1h", args=(1,), name="hourly")(client.job(abs, name="job"))
+    with host(path) as run:
+        client.jobs.scheduler.declare_all()
+        client.queue("retired").get_many(1)
+        client.queue("orders").get_many(1, group="retired")
+        run("broker.queue('retired').delete(); broker.queue('orders').group('retired').remove()")
+        run("broker.backend.admin.declare('orders', {'max_length': None})")
+        run("broker.backend.admin.schedule_remove('hourly'); broker.queue('orders').put('order')")
+        run(f"broker.backup({str(backup)!r})")
+        for name in ("first", "second"):
+            client.queue("orders").get_many(1, group=name)
+    replace(path, backup)
+    with host(path):
+        admin = client.backend.admin
+        assert sorted(admin.queues()) == ["job", "orders"]
+        assert admin.info("orders").policy.max_length is None
+        assert [each.name for each in admin.info("orders").groups] == ["first", "second"]
+        for name in ("first", "second"):
+            assert client.queue("orders").get(0, group=name).body == "order"
+        client.jobs.scheduler.declare_all()
+        assert admin.schedule_list() == []
+
+
+def test_schedule_and_defaults_of_a_newer_process_are_kept(path, monkeypatch):
+    def application(location, every, lease_s, role):
+        broker = Broker(location, role=role, limits=Limits(lease_default_s=lease_s))
+        broker.schedule(every=every, args=(1,))(broker.job(abs, name="job"))
+        broker.jobs.scheduler.declare_all()
+        return broker
+
+    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", TIMEOUT_S)
+    with ExitStack() as stack:
+        with host(path):
+            old = application(path, "1h", 5, "client")
+            stack.callback(old.stop)
+        replace(path)
+        new = application(path, "2h", 600, "host")
+        stack.callback(new.stop)
+        admin = old.backend.admin
+        assert admin.declare("later", {}).policy.lease_ms == 600_000
+        old.jobs.scheduler.declare_all()
+        (expected,) = new.jobs.scheduler.schedules.values()
+        assert [each.definition for each in admin.schedule_list()] == [expected.definition]
+
+
+def test_waiting_reads_return_the_ids_of_the_new_database(path, client):
+    with Broker(path.with_name("next.db")) as other:
+        ids = [each.id for each in other.queue("orders").put_many(["dead", "ready"])]
+        other.queue("orders").get(0).reject("invalid")
+    with host(path):
+        orders = client.queue("orders")
+        dead = orders.dead
+    replace(path, path.with_name("next.db"))
+    with ThreadPoolExecutor() as threads:
+        reads = [threads.submit(dead.list), threads.submit(orders.peek)]
+        wait_until(lambda: waiting_requests(client) == 2)
+        with host(path):
+            assert [each.result()[-1].id for each in reads] == ids
+
+
+def test_put_whose_caller_resumes_after_a_reset_is_stored_again(path, client):
+    async def main():
+        with host(path):
+            orders.put("first")
+            put = asyncio.create_task(orders.aput("second"))
+            await asyncio.sleep(0)
+            wait_until(lambda: len(bodies(orders)) == 2 and not waiting_requests(client))
+        replace(path)
+        with host(path):
+            orders.put_many(["other"] * 2)
+            assert (await put).id == orders.peek()[2].id
+
+    orders = client.queue("orders")
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_requeued", [False, True])
+def test_phpmq_consumer_settles_only_its_old_delivery(path, client, is_requeued):
+    listener, orders = client.listen("phpmq://127.0.0.1:0?ttl=never"), client.queue("q")
+    with ExitStack() as stack:
+        with host(path):
+            client.start()
+            consumer = stack.enter_context(closing(PhpmqClient(listener.address)))
+            orders.put(b"old")
+            consumer.consume(b"q", 1)
+            old = consumer.receive()
+        replace(path)
+        with host(path):
+            orders.put(b"new")
+            if is_requeued:
+                consumer.requeue(b"q", old.id, 3600)
+            else:
+                consumer.ack(b"q", old.id)
+            assert consumer.receive().content == b"new"
+            assert orders.peek()[0].expires_at_ms is None
+            client.stop()
+
+
+def test_sspq_client_receives_the_first_dead_letter_of_each_database(path, client):
+    listener, orders = client.listen("sspq://127.0.0.1:0", queue="q"), client.queue("q")
+    for body in (b"old", b"new"):
+        replace(path)
+        with host(path):
+            if body == b"old":
+                client.start()
+            orders.put(body)
+            orders.get(0).reject("invalid")
+            with socket.create_connection(listener.address, TIMEOUT_S) as receiver:
+                receiver.sendall(b"\x55\x99\xde" + bytes(5))
+                assert receiver.recv(100).endswith(body)
+                receiver.sendall(b"\x55\x99\xc0" + bytes(5))
+                wait_until(lambda: not orders.dead)
+            if body == b"new":
+                client.stop()

@@ -12,7 +12,8 @@ import pytest
 
 from embedq import Broker, JobNotFound
 from tests.ipc.replacing import host, replace
-from tests.processes import TIMEOUT_S, kill, line_of
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S, kill, line_of, suspend
 
 QUEUES = ["threads", "tasks", "processes"]
 JOBS = ["thread_job", "task_job", "process_job"]
@@ -26,6 +27,7 @@ def start_worker(stack, folder):
     stack.enter_context(worker)
     stack.callback(kill, worker)
     assert line_of(worker) == "ready\n"
+    return worker
 
 
 def signature(value: str, seconds: float) -> str:
@@ -79,3 +81,22 @@ def test_no_handler_step_or_handle_gets_a_foreign_value(tmp_path, monkeypatch, s
                 backups, lost = [], handles.copy()
             else:
                 replace(path, rng.choice(backups))
+
+
+@pytest.mark.reliability
+@pytest.mark.skipif(sys.platform == "win32", reason="only on POSIX, which has SIGSTOP")
+def test_worker_process_that_reconnects_before_its_parent_skips_nothing(tmp_path):
+    path, received = tmp_path / "app.db", tmp_path / "faults"
+    received.touch()
+    with Broker(tmp_path / "next.db") as broker:
+        broker.queue("processes").get_many(1, group="other")
+        broker.queue("processes").put("new")
+    with ExitStack() as stack:
+        with host(path, "processes") as run:
+            worker = start_worker(stack, tmp_path)
+            run("broker.queue('processes').put('old')")
+            wait_until(received.read_text)
+            suspend(worker)
+        replace(path, tmp_path / "next.db")
+        with host(path):
+            wait_until(lambda: "got new" in received.read_text())

@@ -44,13 +44,8 @@ def _fingerprint(ids: MessageIds) -> str:
 
 def check_owner(owner: Owner | None, ids: MessageIds, path: str) -> None:
     """Raise OutboxNotAttached if an outbox belongs to another database than the one at `path`."""
-    if owner is None:
-        return
-    known: MessageIds | None = ids
-    while known is not None:  # a running client keeps its outbox if its database is recreated
-        if owner.broker == _fingerprint(known):
-            return
-        known = known.previous
+    if owner is None or owner.broker in map(_fingerprint, (ids, *ids.earlier)):
+        return  # a running client keeps its outbox if its database is recreated
     message = f"the outbox belongs to another embedq database, which was at {owner.path!r}"
     if owner.path == path:
         message += "; that database has been replaced, or it is on another machine"

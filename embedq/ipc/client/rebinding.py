@@ -7,7 +7,7 @@ the client sends any other request, it repeats its declarations and looks up its
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from embedq.errors import (
     StorageError,
     UnknownMessage,
 )
+from embedq.ipc.client.handles import RemoteQueue
 from embedq.ipc.rpc import method_specs
 from embedq.policy import QueuePolicy
 
@@ -28,7 +29,6 @@ _log = logging.getLogger("embedq.ipc")
 
 #: RPC methods, and how many of their first arguments name a queue and a group.
 _DECLARING: Final = {
-    "set_queue_defaults": 0,
     "redaction_add": 0,
     "declare": 1,
     "job_register": 1,
@@ -68,36 +68,51 @@ class Declarations:
         else:
             self._calls[method, *args[: _DECLARING[method]]] = args
 
-    def repeat(self, admin: Admin, *, is_new: bool) -> None:
-        """Store what the database lacks. Raises StorageError."""
+    def repeat(self, admin: Admin, lost: Container[tuple[str, ...]]) -> None:
+        """Repeat the declarations for the results of `lost_names`. Raises StorageError."""
+        from_beginning: dict[str, bool] = {}
         for (method, *names), args in self._calls.copy().items():
+            is_queue_lost = tuple(names[:1]) in lost
+            if not is_queue_lost and tuple(names) not in lost:
+                continue  # the database has it, or it was deleted before the backup
             try:
-                _repeat(admin, method, args, is_new=is_new)
+                if method in {"group", "declare_group"} and args[2:] in {(), ("auto",), (FIRST,)}:
+                    # The groups that are created together receive the same messages.
+                    is_first = is_queue_lost or not admin.info(names[0]).groups
+                    if from_beginning.setdefault(names[0], is_first):
+                        getattr(admin, method)(*names, "beginning")
+                        continue
+                _repeat(admin, method, args)
             except StorageError:
                 raise
-            except QueueNotFound:
-                continue  # this process has used the queue without declaring it
             except EmbedqError as error:
                 _log.warning("cannot declare %r again: %s", "/".join(names) or method, error)
 
 
-def _repeat(admin: Admin, method: str, args: tuple[Any, ...], *, is_new: bool) -> None:
+def _repeat(admin: Admin, method: str, args: tuple[Any, ...]) -> None:
     """Repeat a declaration, but keep the settings and limits that the database already has."""
     if method == "declare":
-        queue, changes = args
+        queue, changes = args[0], dict(args[1])
         with suppress(QueueNotFound):
             stored, default = admin.info(queue).policy, QueuePolicy()
-            changes = {
-                name: value
-                for name, value in changes.items()
-                if stored.protocol_defaults or getattr(stored, name) == getattr(default, name)
-            }
-        args = queue, changes
-    elif method == "set_limits" and admin.limits(*args[:2]):
-        return
-    elif is_new and method in {"group", "declare_group"} and args[2:] in {(), ("auto",), (FIRST,)}:
-        args = *args[:2], "beginning"  # the declaration is older than every message
-    getattr(admin, method)(*args)
+            for name in () if stored.protocol_defaults else args[1]:
+                if getattr(stored, name) != getattr(default, name):
+                    del changes[name]
+            if stored.max_length is not None:
+                changes.pop("when_full", None)
+        admin.declare(queue, changes)
+    elif method != "set_limits" or not admin.limits(*args[:2]):
+        getattr(admin, method)(*args)
+
+
+def lost_names(queues: Iterable[RemoteQueue], after: tuple[int, int]) -> set[tuple[str, ...]]:
+    """Return the queues and groups above `Welcome.replaced_after`, and () for the database."""
+    lost: set[tuple[str, ...]] = set() if any(after) else {()}
+    for queue in queues:
+        if queue.id > after[0]:
+            lost.add((queue.name,))
+        lost.update((queue.name, each.name) for each in queue.groups if each.id > after[1])
+    return lost
 
 
 def find_queues(admin: Admin, names: Iterable[str]) -> dict[str, QueueInfo]:
@@ -109,13 +124,13 @@ def find_queues(admin: Admin, names: Iterable[str]) -> dict[str, QueueInfo]:
     return found
 
 
-def check_earlier_call(method: str, *, is_new: bool) -> None:
+def check_earlier_call(method: str, *, is_new: bool, has_other_queues: bool) -> None:
     """Refuse a call that began before the replacement, if it has ids of the earlier database."""
     parameters = method_specs()[method].signature.parameters
     cause = "belongs to a database that has since been recreated or restored"
     if method in _DELIVERY_METHODS or {"seq", "token"} <= parameters.keys():
         raise StaleLease(f"the lease {cause}")
-    if "queue" in parameters and parameters["queue"].annotation == "int":
+    if has_other_queues and "queue" in parameters and parameters["queue"].annotation == "int":
         raise QueueNotFound(f"the queue {cause}", hint="repeat the call")
     if is_new and {"seq", "seqs"} & parameters.keys():
         if method.startswith("job_"):

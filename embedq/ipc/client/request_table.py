@@ -41,6 +41,8 @@ class PendingRequest:
     #: Returns the frame with the current ids, for its number and watermark.
     build: Callable[[int, int], Request] | None = None
     response: Response | None = None
+    #: The key of the database that has given the response.
+    store_key: bytes = b""
     error: Exception | None = None
     sent: bool = False
     cancelled: bool = False

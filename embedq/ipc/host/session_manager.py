@@ -28,7 +28,7 @@ from embedq.ipc.protocol import BusyWorkers, WorkerExit
 from embedq.ipc.routes import BY_PREFIX
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.sockets import peer_pid
-from embedq.storage.epochs import has_issued
+from embedq.storage.epochs import find_restore
 from embedq.storage.ops import CloseSession, OpenSession, decode_put_results
 
 _log = logging.getLogger("embedq.ipc")
@@ -138,7 +138,7 @@ class SessionManager:
                 address, "protocol_error", f"the session token must be {_TOKEN_BYTES} bytes"
             )
         elif is_open:
-            if self._is_replaced(hello.known):
+            if self._replaced_after(hello.known) is not None:
                 hello = replace(hello, held=[])
             session = self.by_token.get(hello.session)
             if session is None or session.recovering:
@@ -151,17 +151,14 @@ class SessionManager:
         else:
             _log.debug("ignoring Hello from %s: its connection has closed", hello.name)
 
-    def _is_replaced(self, known: protocol.KnownIds | None) -> bool:
-        """Return whether a client's ids can have other meanings in this database."""
+    def _replaced_after(self, known: protocol.KnownIds | None) -> tuple[int, int] | None:
         store = self._engine.store
-        if known is None:
-            return False
-        if known.key != store.key:
-            return True
-        if not (store.is_local and known.epoch_id):  # PostgreSQL skips the ids that it has lost
-            return False
+        if known is not None and known.key != store.key:
+            return 0, 0
+        if not (known and known.epoch_id and store.is_local):  # PostgreSQL skips lost ids
+            return None
         ids = known.queue, known.group, known.seq
-        return not has_issued(store.epoch_starts, known.epoch_id, *ids)
+        return find_restore(store.epoch_starts, known.epoch_id, *ids)
 
     def refuse(self, address: bytes, code: str, text: str) -> None:
         """Send a Refused frame."""
@@ -251,7 +248,7 @@ class SessionManager:
             features=[feature.name for feature in Feature],
             max_bytes=protocol.request_limit(engine.limits.batch_bytes),
             epoch_id=engine.store.epoch_starts[-1].id,
-            is_replaced=self._is_replaced(hello.known),
+            replaced_after=self._replaced_after(hello.known),
         )
 
     def _stop_timer(self, session: Session) -> None:

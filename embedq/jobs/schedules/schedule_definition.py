@@ -10,7 +10,6 @@ import msgspec
 
 from embedq.broker.backend import Backend
 from embedq.errors import InvalidOption, short_repr
-from embedq.ids import MessageIds
 from embedq.jobs.encoding.codec import parse_call
 from embedq.limits import LIMITS, Limits, raised_only
 from embedq.message import draft
@@ -36,8 +35,6 @@ class Schedule(msgspec.Struct):
     #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
     declared_at: int | None = None
     handshakes: int = 0
-    #: The ids of the database in which it was declared.
-    ids: MessageIds | None = None
     #: For `older_schedules`: the definition that this one replaced, and the monotonic time since
     #: which the stored one appears to belong to a stopped process.
     replaced: ScheduleDefinition | None = None

@@ -117,17 +117,19 @@ class Scheduler(ServiceFactory):
         backend = backend or self._broker.backend
         with self._lock:
             self._register_queues()
-            now = backend.now_ms()
+            now, can_renew = backend.now_ms(), backend.supports(Feature.SCHEDULE_DECLARATIONS)
             for schedule in list(self.schedules.values()):
-                if schedule.ids is not None and schedule.ids.is_replaced:
-                    schedule.backend = schedule.declared_at = None
                 if schedule.backend is not backend or schedule.declared_at is None:
                     _declare(schedule, backend, backend.now_ms())
-                elif schedule.next_tick is not None and (
-                    schedule.handshakes != backend.handshakes
-                    or schedule.last_tick > now  # another process may have reset the schedule
+                elif (
+                    can_renew
+                    and schedule.next_tick is not None
+                    and (
+                        schedule.handshakes != backend.handshakes  # the database may lack it
+                        or schedule.last_tick > now  # another process may have reset the schedule
+                    )
                 ):
-                    _renew(schedule, backend, now)
+                    _declare(schedule, backend, now)
         return backend
 
     def run_due(self, backend: Backend | None = None) -> int:
@@ -146,7 +148,6 @@ class Scheduler(ServiceFactory):
 
 
 def _declare(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> None:
-    schedule.ids = backend.ids
     if _renew(schedule, backend, now):
         return
     declare, handshakes = backend.admin.schedule_declare, backend.handshakes

@@ -42,8 +42,7 @@ class ProgressWriter:
                 earlier = None if record is None else record.progress
                 self._is_stopped = earlier is not None and earlier.message != _MESSAGE
             if (report := self._unsaved()) is not None:
-                token = delivery.lease.counter
-                admin.job_save_progress(delivery.queue, delivery.seq, token, report)
+                admin.job_save_progress(delivery.queue, delivery.seq, delivery.lease.token, report)
                 self._stored = report
 
     def stop(self) -> None:

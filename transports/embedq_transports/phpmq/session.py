@@ -290,7 +290,7 @@ class PhpmqSession(Session):
         self._unsettled += 1
         self._requeuing += 1
         expires = self._broker.now_ms() + event.ttl * 1000 if event.ttl else None
-        if expires == delivery.expires_at_ms:
+        if expires == delivery.expires_at_ms or not delivery.lease.token:
             delivery.settle(RELEASED_TO_TAIL, self._on_released)
             return
         queue, seq = delivery.queue, delivery.seq
