@@ -1,5 +1,7 @@
 """The exception hierarchy. docs/reference/errors.md is generated from this module."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import ClassVar
 
@@ -477,17 +479,14 @@ def invalid_value(
 shown = short_repr  # Compatibility alias (0.1.0).
 
 
-def is_refused_at_exit(error: BaseException) -> bool:
-    """Return whether Python has refused a thread or an executor because the main thread ended.
-
-    Only the message distinguishes these errors from that of the thread limit.
-    """
-    endings = ("interpreter shutdown", "after shutdown")
-    return isinstance(error, RuntimeError) and str(error).endswith(endings)
-
-
-def add_join_hint(error: BaseException) -> None:
-    """Add the remedy to the message of an error for which `is_refused_at_exit` is true."""
-    if is_refused_at_exit(error):
-        hint = "call Thread.join() in the main thread for each thread that uses the broker"
-        error.args = (f"{error}, because the main thread has ended; {hint}",)
+@contextmanager
+def join_hint() -> Iterator[None]:
+    """Add the remedy to Python's refusal of a thread. The block must not run application code."""
+    try:
+        yield
+    except RuntimeError as error:
+        # Only the message distinguishes these errors from that of the thread limit.
+        if str(error).endswith(("interpreter shutdown", "atexit after shutdown")):
+            hint = "call Thread.join() in the main thread for each thread that uses the broker"
+            error.args = (f"{error}, because the main thread has ended; {hint}",)
+        raise

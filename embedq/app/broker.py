@@ -24,7 +24,7 @@ from embedq.broker.async_variant import async_variant
 from embedq.broker.monitoring.stats import BrokerStats
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.clock import Clock
-from embedq.errors import UsageError, add_join_hint
+from embedq.errors import UsageError, join_hint
 from embedq.events import Listener, check_listener
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_queue_name
@@ -807,11 +807,8 @@ class Broker:
         """Start the broker, running async handlers and hooks on the current event loop."""
         import asyncio  # noqa: PLC0415
 
-        try:
+        with join_hint():
             await asyncio.to_thread(self.holder.open, reopen=True)
-        except RuntimeError as error:
-            add_join_hint(error)
-            raise
         self._prepare_start()
         await self._lifecycle.astart()
         return self

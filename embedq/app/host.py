@@ -166,8 +166,7 @@ class Host:
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
         elif _may_be_short_script(settings):
-            # The server needs this module, whose import fails once the main thread has ended.
-            # In that case, this process uses its queues without serving clients.
+            # The server uses this module, whose import fails once the main thread has ended.
             with suppress(RuntimeError):
                 import concurrent.futures.thread  # noqa: F401, PLC0415
 

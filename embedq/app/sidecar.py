@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 import os
 import signal
 import sys
@@ -17,7 +16,7 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
-from queue import Empty
+from queue import Empty, SimpleQueue
 from typing import Final, Literal
 
 import msgspec
@@ -39,7 +38,6 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.log_entries import LogEntry
-from embedq.support.wakeup import Inbox
 
 #: Exit codes.
 CANNOT_START: Final = 70
@@ -88,7 +86,8 @@ def main() -> int:
     leave_interrupts_to_parent()
     if HANGUP is not None:
         signal.signal(HANGUP, signal.SIG_IGN)
-    wakeups: Inbox[Wakeup] = Inbox()
+    wakeups: SimpleQueue[Wakeup] = SimpleQueue()
+    # SimpleQueue.put is reentrant, so it is safe in a signal handler.
     signal.signal(signal.SIGTERM, lambda *_: wakeups.put("sigterm"))
     logging.basicConfig(
         format="embedq sidecar %(process)d: %(levelname)s: %(message)s", level=logging.WARNING
@@ -124,7 +123,7 @@ class _WorkerLog(logging.Handler):
 class Sidecar:
     """An engine and its IPC server, without consumers."""
 
-    def __init__(self, config: SidecarConfig, wakeups: Inbox[Wakeup], pipe: int = 1) -> None:
+    def __init__(self, config: SidecarConfig, wakeups: SimpleQueue[Wakeup], pipe: int = 1) -> None:
         self._parent_pid = config.parent_pid
         self._wakeups = wakeups
         self._of_worker = config.of_worker
@@ -221,7 +220,7 @@ class Sidecar:
         has_served = False
         deadline: float | None = monotonic() + FIRST_CLIENT_TIMEOUT_S
         while True:
-            wakeup = self._next_wakeup(math.inf if deadline is None else _POLL_S)
+            wakeup = self._next_wakeup(None if deadline is None else _POLL_S)
             now = monotonic()
             if wakeup in {"failed", "handover"}:
                 return
@@ -238,7 +237,7 @@ class Sidecar:
             if now >= deadline:
                 return
 
-    def _next_wakeup(self, timeout: float) -> Wakeup | None:
+    def _next_wakeup(self, timeout: float | None) -> Wakeup | None:
         try:
             return self._wakeups.get(timeout=timeout)
         except Empty:

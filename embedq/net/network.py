@@ -14,7 +14,7 @@ from time import sleep
 from typing import Any, Final, TypeVar
 
 from embedq.broker.backend import Backend, GroupHandle
-from embedq.errors import EmbedqError, ListenFailed, add_join_hint
+from embedq.errors import EmbedqError, ListenFailed, join_hint
 from embedq.net.dispatch import Dispatcher
 from embedq.net.errors import log_callback_error, result_or_error
 from embedq.net.pacing import WaitBudget
@@ -117,11 +117,8 @@ class Network:
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="embedq-net", daemon=True)
         reserve_standard_descriptors()
-        try:
+        with join_hint():
             self._thread.start()
-        except RuntimeError as error:
-            add_join_hint(error)
-            raise
         self._ready.wait()
         if self._failure is not None:
             raise ListenFailed(

@@ -21,7 +21,7 @@ from itertools import pairwise
 from typing import ClassVar, Protocol, TypeVar
 
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, StoreClosed, StoreFailed, add_join_hint
+from embedq.errors import EmbedqError, StoreClosed, StoreFailed, join_hint
 from embedq.storage import reentry
 from embedq.storage.inherited import INHERITED
 from embedq.storage.ops import Op, PutPlain, PutRows
@@ -254,11 +254,8 @@ class Writer:
         if not self._serving.locked():
             # An asynchronous exception in Thread.start() can leave the new thread blocked, so use
             # the low-level API. If two threads start, the second exits at once.
-            try:
+            with join_hint():
                 _thread.start_new_thread(self._write_in_thread, ())
-            except RuntimeError as error:
-                add_join_hint(error)
-                raise
         if self._ended:
             self._fail_queued()  # the writer thread has exited
 

@@ -5,19 +5,17 @@ Once the main thread has ended, `ThreadPoolExecutor` refuses calls and its first
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
-from embedq.errors import add_join_hint, is_refused_at_exit
+from embedq.errors import join_hint
 from embedq.support.locks import new_lock
-
-if TYPE_CHECKING:
-    import asyncio
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -26,6 +24,7 @@ T = TypeVar("T")
 _LOOP_THREADS: Final = 32
 #: The message of `ThreadPoolExecutor`, for which a host leaves the request to the next host.
 _REFUSAL: Final = "cannot schedule new futures after shutdown"
+_REFUSAL_ENDINGS: Final = ("interpreter shutdown", "after shutdown")
 
 
 class _Call(NamedTuple):
@@ -38,6 +37,10 @@ class _Call(NamedTuple):
                 self.future.set_result(self.function())
             except BaseException as error:  # noqa: BLE001 - the future raises it
                 self.future.set_exception(error)
+
+
+class _ExitGuard(threading.Thread):
+    """Makes Python wait for a pool's thread at exit, without keeping the pools open."""
 
 
 class ThreadPool(futures.Executor):
@@ -60,27 +63,33 @@ class ThreadPool(futures.Executor):
             try:
                 return self._standard.submit(fn, *args, **kwargs)
             except RuntimeError as error:
-                if not is_refused_at_exit(error):
+                if not str(error).endswith(_REFUSAL_ENDINGS):
                     raise
         call = _Call(futures.Future(), partial(fn, *args, **kwargs))
         with self._lock:
-            if self._is_closed or not _is_exit_delayed():
-                raise RuntimeError(_REFUSAL)
+            self._check_open()
             if len(self._threads) < self._size:
                 self._start_thread()
+                self._check_open()  # Python may have stopped waiting before the guard started.
             self._calls.append(call)
         return call.future
 
+    def _check_open(self) -> None:
+        if self._is_closed or not is_exit_delayed():
+            raise RuntimeError(_REFUSAL)
+
     def _start_thread(self) -> None:
+        # Threads that a call starts inherit `daemon`, and must not prevent the exit.
         thread = threading.Thread(target=self._work, name=self._name, daemon=True)
         try:
-            thread.start()
+            with join_hint():
+                thread.start()
+            self._threads.add(thread)
+            _ExitGuard(target=thread.join, name="embedq-exit-guard", daemon=False).start()
         except RuntimeError as error:
             if threading.main_thread().is_alive():  # An ordinary exit is joining idle executors.
                 raise RuntimeError(_REFUSAL) from error
-            add_join_hint(error)
             raise
-        self._threads.add(thread)
 
     def _work(self) -> None:
         if self._size == 1 and self._standard is not None:
@@ -106,9 +115,10 @@ class ThreadPool(futures.Executor):
                 thread.join()
 
 
-def _is_exit_delayed() -> bool:
-    main = threading.main_thread()
-    return any(not thread.daemon and thread is not main for thread in threading.enumerate())
+def is_exit_delayed() -> bool:
+    """Return whether the application has a non-daemon thread besides the main thread."""
+    others = set(threading.enumerate()) - {threading.main_thread()}
+    return any(not thread.daemon and not isinstance(thread, _ExitGuard) for thread in others)
 
 
 def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
@@ -116,18 +126,25 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
 
     `set_default_executor` cannot do that, because it needs the import of `ThreadPoolExecutor`.
     """
-    original, fallback = loop.run_in_executor, ThreadPool(_LOOP_THREADS, "embedq-executor")
+    fallback: ThreadPool | None = ThreadPool(_LOOP_THREADS, "embedq-executor")
+
+    def set_default_executor(executor: Any) -> None:  # noqa: ANN401
+        nonlocal fallback
+        type(loop).set_default_executor(loop, executor)
+        fallback = None  # It would bypass the limits of the application's executor.
 
     def run_in_executor(
         executor: futures.Executor | None, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         try:
-            return original(executor, func, *args)
+            return type(loop).run_in_executor(loop, executor, func, *args)
         except (RuntimeError, ImportError) as error:
             # A thread gets ImportError if the import fails on another thread at the same time.
-            if executor is None and (isinstance(error, ImportError) or is_refused_at_exit(error)):
-                return original(fallback, func, *args)
+            is_refused = isinstance(error, ImportError) or str(error).endswith(_REFUSAL_ENDINGS)
+            if is_refused and executor is None and fallback is not None:
+                return type(loop).run_in_executor(loop, fallback, func, *args)
             raise
 
     with suppress(AttributeError):  # A third-party loop can be immutable.
         loop.run_in_executor = run_in_executor  # type: ignore[method-assign]
+        loop.set_default_executor = set_default_executor  # type: ignore[method-assign]

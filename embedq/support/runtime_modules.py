@@ -43,7 +43,6 @@ JOB_MODULES: Final = (
     "embedq.support.equivalents",
     "embedq.support.executors",
     "embedq.workers.interrupts",
-    "embedq.workers.main_module",
     "embedq.workers.options",
     "encodings.ascii",
     "encodings.idna",  # for host names

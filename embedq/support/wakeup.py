@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
 from contextlib import suppress
-from queue import Empty
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from embedq.platform.waits import interruptible
 
@@ -39,30 +37,6 @@ class Wakeup:
         """Block until `set` is called, and consume the signal. Return False on timeout."""
         seconds = min(max(timeout, 0.0), threading.TIMEOUT_MAX)
         return interruptible(self._pending.acquire, timeout=seconds)
-
-
-class Inbox(Generic[T]):
-    """A queue with one reader. Use it instead of `SimpleQueue` if the reader needs a timeout.
-
-    Before Python 3.13, `SimpleQueue.get` blocks indefinitely if its timeout expires while the
-    thread is preempted or runs a signal handler.
-    """
-
-    def __init__(self) -> None:
-        self._items: deque[T] = deque()
-        self._wakeup = Wakeup()
-
-    def put(self, item: T) -> None:
-        """Add an item. Never blocks, and is safe in a signal handler."""
-        self._items.append(item)
-        self._wakeup.set()
-
-    def get(self, timeout: float) -> T:
-        """Remove and return the oldest item. Raises `queue.Empty` on timeout."""
-        while not self._items:
-            if not self._wakeup.wait(timeout):
-                raise Empty
-        return self._items.popleft()
 
 
 def wait_for_result(future: Future[T]) -> T:

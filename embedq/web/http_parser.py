@@ -11,8 +11,6 @@ from typing import Any, Final
 
 import h11
 import uvicorn
-from starlette.responses import PlainTextResponse
-from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.auto import AutoHTTPProtocol
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
@@ -21,19 +19,6 @@ HEAD_BYTES: Final = 1 << 20
 #: An incomplete head is parsed again after each read, but only up to this size.
 _REPARSED_BYTES: Final = 1 << 16
 _TOO_LARGE: Final = "The URL and headers exceed the limit of 1 MiB. Send fewer or shorter headers."
-
-
-def with_head_limit(app: ASGIApp) -> ASGIApp:
-    """Apply `HEAD_BYTES` to complete heads. The parsers check only incomplete ones."""
-
-    async def limited(scope: Scope, receive: Receive, send: Send) -> None:
-        size = sum(len(name) + len(value) for name, value in scope["headers"])
-        if size + len(scope["raw_path"]) + len(scope["query_string"]) > HEAD_BYTES:
-            await PlainTextResponse(_TOO_LARGE, 400)(scope, receive, send)
-        else:
-            await app(scope, receive, send)
-
-    return limited
 
 
 class _LimitedFallback(AutoHTTPProtocol):  # type: ignore[misc,valid-type]
@@ -52,10 +37,15 @@ class _LimitedFallback(AutoHTTPProtocol):  # type: ignore[misc,valid-type]
 
     def data_received(self, data: bytes) -> None:
         if self._head_bytes is not None:
+            if self._head_bytes > HEAD_BYTES:
+                return
             self._head_bytes += len(data)
         super().data_received(data)
         if (self._head_bytes or 0) > HEAD_BYTES and not self.transport.is_closing():
-            self.send_400_response(_TOO_LARGE)
+            if self.cycle is None or self.cycle.response_complete:
+                self.send_400_response(_TOO_LARGE)
+            else:
+                self.shutdown()  # closes the connection after the responses to earlier requests
 
 
 def h11_with_fallback(fallback: uvicorn.Config) -> type[asyncio.Protocol]:

@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.web.application import Dashboard
-from embedq.web.http_parser import HEAD_BYTES, h11_with_fallback, with_head_limit
+from embedq.web.http_parser import HEAD_BYTES, h11_with_fallback
 from embedq.web.monitor import Monitor
 from embedq.web.root_path import with_root_path
 
@@ -59,7 +59,7 @@ def serve(
         server_header=False,
         timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
     )
-    app = with_head_limit(with_root_path(dashboard, root_path))
+    app = with_root_path(dashboard, root_path)
     config = configure(_normalize_requests(app), http=h11_with_fallback(configure(app)))
     server = uvicorn.Server(config)
     stopping = threading.Event()

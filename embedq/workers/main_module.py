@@ -2,14 +2,12 @@
 
 `multiprocessing` imports every other kind of main module. It skips this file, which often runs the
 program unconditionally. A worker imports it only if it needs it and the file has a main guard.
-`multiprocessing` also skips a script that has reached its end.
 """
 
 from __future__ import annotations
 
 import runpy
 import sys
-import threading
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
@@ -22,29 +20,6 @@ class UnguardedMain(Exception):
     """A worker process needs a `__main__.py` that it cannot import safely."""
 
 
-class EndedScript(NamedTuple):
-    """A script that has reached its end. Python has then deleted its `__file__`."""
-
-    path: str
-
-    @classmethod
-    def of_this_process(cls) -> EndedScript | None:
-        """Return the main script if another thread has outlived it."""
-        main = imported_module("__main__")
-        path = getattr(getattr(main, "__loader__", None), "path", None)
-        if path is None or hasattr(main, "__file__") or threading.main_thread().is_alive():
-            return None
-        return cls(path)
-
-    def load(self, *, required: bool) -> None:  # noqa: ARG002
-        """Import the script as `__mp_main__`, once."""
-        if hasattr(imported_module("__main__"), "__file__"):
-            return
-        module = ModuleType("__mp_main__")
-        vars(module).update(runpy.run_path(self.path, run_name=module.__name__))
-        sys.modules["__main__"] = sys.modules[module.__name__] = module
-
-
 class MainModule(NamedTuple):
     """The module name and the path of a `__main__.py`."""
 
@@ -52,11 +27,11 @@ class MainModule(NamedTuple):
     path: str
 
     @classmethod
-    def of_this_process(cls) -> MainModule | EndedScript | None:
+    def of_this_process(cls) -> MainModule | None:
         """Return the main module if `multiprocessing` does not import it."""
         spec = getattr(imported_module("__main__"), "__spec__", None)
         if spec is None or not spec.origin or spec.name.rpartition(".")[2] != "__main__":
-            return EndedScript.of_this_process()
+            return None
         return cls(spec.name, spec.origin)
 
     def load(self, *, required: bool) -> None:

@@ -1,14 +1,16 @@
 """Brokers keep working while a non-daemon thread outlives the main thread."""
 
+import asyncio
 import subprocess
 import sys
 import threading
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 
 import pytest
 
 from embedq import Broker, EmbedqError
-from embedq.support.executors import ThreadPool
+from embedq.support.executors import ThreadPool, add_fallback_executor
 from tests.processes import TIMEOUT_S, kill_after, line_of, run
 
 STARTS_LATE_THREADS = not (3, 12) <= sys.version_info < (3, 12, 3)
@@ -149,29 +151,102 @@ def test_error_says_to_join_the_thread_if_python_starts_no_threads(location, bef
 
 @pytest.mark.slow
 @needs_late_threads
-def test_worker_process_imports_a_script_that_has_ended(tmp_path):
-    (tmp_path / "app.py").write_text("""
-import threading
+def test_worker_process_does_not_repeat_an_unguarded_script_that_has_ended(tmp_path):
+    script = """
 from embedq import Broker
 
+print(__name__, flush=True)
 broker = Broker("q.db")
-queue = broker.queue("q")
 
-@queue.consumer(pool="process", concurrency=1)
 def handle(body):
-    print(body, flush=True)
+    pass
 
-def work():
-    threading.main_thread().join()
-    with broker:
-        queue.put("handled")
-        queue.join()
-
-if __name__ == "__main__":
-    threading.Thread(target=work).start()
-""")
+def consume():
+    broker.queue("q").consumer(pool="process", concurrency=1)(handle)
+    broker.start()
+"""
+    (tmp_path / "app.py").write_text(script + LATE.format("consume()"))
     ended = run([sys.executable, "app.py"], cwd=tmp_path, capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "handled\n", "")
+    assert ended.stdout == "__main__\n"
+    assert "InvalidOption" in ended.stderr
+
+
+@pytest.mark.slow
+@needs_late_threads
+@pytest.mark.parametrize(
+    "late",
+    [LATE.format("begin()"), IN_EXECUTOR.replace("shop.serve", "begin")],
+    ids=["thread", "thread of an executor"],
+)
+def test_exit_waits_for_a_running_call_and_refuses_further_calls(late):
+    script = """
+import atexit, contextlib, threading, time
+from embedq.support.executors import ThreadPool
+
+pool, began = ThreadPool(1, "test"), threading.Event()
+atexit.register(print, "exit")
+
+def call():
+    threading.Thread(target=threading.Event().wait).start()  # inherits the daemon flag
+    began.set()
+    with contextlib.suppress(RuntimeError):
+        while pool.submit(int):
+            time.sleep(0.01)
+    print("finished")
+
+def begin():
+    pool.submit(call)
+    began.wait()
+"""
+    ended = run([sys.executable, "-c", script + late], capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "finished\nexit\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_thread", [True, False])
+def test_server_that_cannot_start_is_reported_only_while_a_thread_lives(path, has_thread):
+    script = "import atexit, embedq.app.host; embedq.app.host.SERVE_DELAY_S = 3600\n"
+    script += f"broker = embedq.Broker({str(path)!r}); broker.queue('q').put(0)" + REFUSE_THREADS
+    if has_thread:
+        script += LATE.format("broker.wait_until_served()")
+    else:
+        script += "atexit.register(broker.wait_until_served)"
+    ended = run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert ("Thread.join()" in ended.stderr) == has_thread
+    assert "Traceback" not in ended.stderr
+
+
+@pytest.mark.parametrize("ending", ["interpreter shutdown", "shutdown"])
+def test_error_of_a_start_hook_is_not_changed(path, ending):
+    broker, message = Broker(path), f"cannot schedule new futures after {ending}"
+    broker.queue("q").consumer(lambda _: None)
+
+    @broker.on_worker_start
+    def fail():
+        raise RuntimeError(message)
+
+    with pytest.raises(RuntimeError) as raised:
+        broker.start()
+    broker.stop()
+    assert raised.value.args == (message,)
+
+
+def test_loop_uses_a_later_patch_of_its_class(monkeypatch):
+    with closing(asyncio.new_event_loop()) as loop:
+        add_fallback_executor(loop)
+        monkeypatch.setattr(asyncio.BaseEventLoop, "run_in_executor", lambda *args: args)
+        assert loop.run_in_executor(None, int) == (loop, None, int)
+
+
+def test_fallback_does_not_bypass_the_default_executor_of_the_application(monkeypatch):
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
+    monkeypatch.setattr("embedq.support.executors.is_exit_delayed", lambda: True)
+    with closing(asyncio.new_event_loop()) as loop:
+        add_fallback_executor(loop)
+        assert loop.run_until_complete(asyncio.to_thread(int)) == 0
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        with pytest.raises(RuntimeError):
+            loop.run_in_executor(None, int)
 
 
 @pytest.mark.slow
@@ -194,7 +269,7 @@ def test_pool_of_one_thread_keeps_the_order_when_the_main_thread_ends(monkeypatc
     first = pool.submit(lambda: (began.set(), release.wait(TIMEOUT_S), calls.append(0)))
     assert began.wait(TIMEOUT_S)
     monkeypatch.setattr("concurrent.futures.thread._shutdown", True)
-    monkeypatch.setattr("embedq.support.executors._is_exit_delayed", lambda: True)
+    monkeypatch.setattr("embedq.support.executors.is_exit_delayed", lambda: True)
     for number in (1, 2, 3):
         pool.submit(calls.append, number)
     failed = pool.submit(int, "x")

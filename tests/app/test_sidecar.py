@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from queue import SimpleQueue
 
 import msgspec
 import pytest
@@ -22,7 +23,6 @@ from embedq.clock import SystemClock, VirtualClock
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.signals import HANGUP
 from embedq.storage.disk.lockfile import owner_of
-from embedq.support.wakeup import Inbox
 from tests import processes
 from tests.app.harness import LONG, wait_until
 from tests.platforms import needs
@@ -224,7 +224,7 @@ def test_config_round_trips_and_is_applied(
     orders = make_config(resolve(given).with_absolute_paths(), Limits(body_bytes=9))
     assert msgspec.json.decode(msgspec.json.encode(orders), type=SidecarConfig) == orders
     assert orders.path == str(path)
-    wakeups: Inbox[Wakeup] = Inbox()
+    wakeups: SimpleQueue[Wakeup] = SimpleQueue()
     wakeups.put("sigterm")
     sidecar = Sidecar(orders, wakeups)
     engine = sidecar._engine

@@ -44,14 +44,19 @@ def test_every_mutex_is_one_that_a_forked_child_releases() -> None:
 TIMED_GET = re.compile(r"\b_?(\w+)(?::| =) [\w.]*SimpleQueue\b(?s:.*)\1\.get\((?!\))")
 
 
-def test_no_simple_queue_is_read_with_a_timeout() -> None:
+def test_no_wait_depends_on_the_timeout_of_a_simple_queue() -> None:
     assert TIMED_GET.search("items: SimpleQueue[int]\nself._items.get(timeout=1)")
     sources = [*PACKAGE.rglob("*.py"), *PACKAGE.with_name("transports").rglob("*.py")]
     texts = {path: path.read_text("utf-8") for path in sources}
     found = [
         path for path, text in texts.items() if "SimpleQueue" in text and TIMED_GET.search(text)
     ]
-    assert found == [], "the call can miss its timeout; use Inbox from embedq.support.wakeup"
+    # In these files, the next signal or other event ends a wait that has missed its timeout.
+    # `Signals` must use the queue, which gevent patches even if it does not patch threads.
+    allowed = {
+        PACKAGE / x for x in ("workers/shutdown.py", "cli/commands/dev.py", "app/sidecar.py")
+    }
+    assert set(found) == allowed, "the call can miss its timeout; use embedq.support.wakeup"
 
 
 def test_polling_a_busy_lock_ends_so_that_the_caller_can_queue() -> None:

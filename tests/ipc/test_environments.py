@@ -71,6 +71,20 @@ def test_client_puts_and_takes_over(route, host_path, client_path, setup, betwee
                 client.kill()
 
 
+RUN_WITH_NATIVE_THREADS = """
+from gevent import monkey; monkey.patch_all(thread=False)
+import gevent, signal
+from embedq.workers.shutdown import Signals
+with Signals() as signals:
+    gevent.spawn(signal.raise_signal, signal.SIGTERM)
+    assert signals.wait() == signal.SIGTERM
+"""
+
+
+def test_greenlets_run_during_the_wait_for_a_signal_if_threads_are_not_patched():
+    assert run([sys.executable, "-c", RUN_WITH_NATIVE_THREADS]).returncode == 0
+
+
 LATE_PATCH = f"""
 import sys
 from embedq import Broker

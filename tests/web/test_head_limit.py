@@ -1,13 +1,18 @@
 """`embedq web` limits the URL and headers of each request, with both parsers."""
 
+import asyncio
+import re
 import socket
 from contextlib import contextmanager, suppress
 from http.client import parse_headers
 
 import pytest
+import uvicorn
+from starlette.responses import Response
+from uvicorn.server import ServerState
 
 from embedq import Broker
-from embedq.web.http_parser import HEAD_BYTES
+from embedq.web.http_parser import HEAD_BYTES, h11_with_fallback
 from tests.app.web_server import run_server
 from tests.platforms import needs
 from tests.processes import TIMEOUT_S
@@ -52,8 +57,32 @@ def test_limit_applies_to_each_request_with_both_parsers(tmp_path):
             with connect(port, hosts) as send:
                 assert [send(each) for each in (allowed, with_body, allowed)] == [200] * 3
                 assert [send(with_body + allowed + allowed), send(b""), send(b"")] == [200] * 3
-                assert send(request(HEAD_BYTES)) in {400, None}
+                assert send(request(2 * HEAD_BYTES)) in {400, None}
+            with connect(port, hosts) as send:  # Only an incomplete head is checked.
+                padding = HEAD_BYTES + 1 - len(request())
+                assert send(request(padding)) == 200
             for earlier in (request(), with_body):
                 with connect(port, hosts) as send:
                     assert send(earlier + incomplete[:100]) == 200
                     assert send(incomplete[100:]) in {400, None}
+
+
+def test_earlier_pipelined_requests_get_their_responses():
+    config = uvicorn.Config(Response(), log_config=None, ws="none")
+    protocol_class = h11_with_fallback(config)
+    earlier, oversized = request().replace(HOST, HOST * 2) * 3, request(2 * HEAD_BYTES)
+
+    async def exchange():
+        server, client = socket.socketpair()
+        reader, writer = await asyncio.open_connection(sock=client)
+        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: protocol_class(config=config, server_state=ServerState(), app_state={}), server
+        )
+        # All reads arrive before the application can respond.
+        for data in (earlier + oversized[:100], oversized[100:-4], oversized[-4:]):
+            transport.get_protocol().data_received(data)
+        responses = await asyncio.wait_for(reader.read(), TIMEOUT_S)
+        writer.close()
+        return responses
+
+    assert re.findall(rb"HTTP/1.1 (\d+)", asyncio.run(exchange())) == [b"200"] * 3

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
-from queue import Empty
+from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 import click
@@ -42,7 +42,6 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
 from embedq.support.fork import on_fork
 from embedq.support.printable import escape_controls
-from embedq.support.wakeup import Inbox
 from embedq.workers.console_log import ConsoleHandler
 from embedq.workers.reload import SourceTree, SourceWatcher
 
@@ -139,7 +138,7 @@ class Supervisor:
         self._arguments = arguments
         self._sources = sources
         self._log = log
-        self._inbox: Inbox[tuple[Child | None, dict[str, Any]]] = Inbox()
+        self._inbox: SimpleQueue[tuple[Child | None, dict[str, Any]]] = SimpleQueue()
         self._monotonic = SystemClock().monotonic
         self._host: Broker | None = None
         self._failure_watch = ExitStack()
