@@ -58,11 +58,11 @@ WriteCallback = Callable[[bool], object]
 class WriteBuffer:
     """Buffers output and reports when each write has reached the kernel.
 
-    `written` counts all bytes added. `is_blocked` is true while asyncio's own buffer is not empty,
-    which saves querying its size at other times.
+    `written` counts all bytes added, and `sent` those sent up to the last `resume_writing`.
+    `is_blocked` is true while asyncio's own buffer is not empty, which saves querying its size.
     """
 
-    __slots__ = ("_buffered", "_callbacks", "_parts", "_transport", "is_blocked", "written")
+    __slots__ = ("_buffered", "_callbacks", "_parts", "_transport", "is_blocked", "sent", "written")
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
         self._transport = transport
@@ -72,7 +72,7 @@ class WriteBuffer:
         self._buffered = 0
         self._callbacks: deque[tuple[int, WriteCallback]] = deque()
         self.is_blocked = False
-        self.written = 0
+        self.written = self.sent = 0
 
     def add(self, data: bytes, on_written: WriteCallback | None = None) -> None:
         """Buffer bytes until `flush`. With empty `data`, the callback awaits earlier writes."""
@@ -131,11 +131,12 @@ class WriteBuffer:
             callbacks.popleft()[1](True)
 
     def discard(self) -> None:
-        """Drop the buffered bytes and fail their callbacks."""
+        """Drop the buffered bytes and run all callbacks. Only completed writes succeed."""
         self._parts = []
         self._buffered = 0
         while self._callbacks:
-            self._callbacks.popleft()[1](False)
+            end, callback = self._callbacks.popleft()
+            callback(end <= self.sent)
 
 
 #: Bounds on the bytes read from one connection per loop iteration.
@@ -263,6 +264,7 @@ class Stream(asyncio.BufferedProtocol):
         self.last_write_at = self._now()
         if self._output is not None:
             self._output.is_blocked = False
+            self._output.sent = self._output.written - self._output.unsent
         self._soon(self._complete_writes)
 
     def _complete_writes(self) -> None:
