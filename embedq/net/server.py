@@ -354,6 +354,7 @@ class Connection(AliasOverrides, StreamHandler):
         session = self._session
         if session is None or self._closing:
             if data:
+                self.stream.has_discarded_input = True
                 self._count_late_data()
             return False
         try:
@@ -587,6 +588,8 @@ class Site(AliasOverrides):
         self.per_host: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
         self.is_draining = False
+        #: Whether the stop has discarded input that may contain messages.
+        self.has_discarded_input = False
         self.address: tuple[str, int] | str = ""
         self.url = place.transport
         self._session_factory: Callable[[Connection], Session] | None = None
@@ -754,6 +757,8 @@ class Site(AliasOverrides):
             self.network.accept_errors.unregister(sock)
         if self._servers and self.endpoint.path is not None and self._socket_file_id is not None:
             sockets.remove(self.endpoint.path, self._socket_file_id)
+        if self.reads_at_stop and sockets.provider is None and self.has_waiting_clients:
+            self.has_discarded_input = True
         for server in self._servers:
             server.close()
         for sock in self._bound:  # a pause can end before all of them have a server again
@@ -874,6 +879,8 @@ class Site(AliasOverrides):
     def remove_connection(self, connection: Connection, cause: str) -> None:
         """Unregister a closed connection and update the statistics."""
         self.connections.pop(connection, None)
+        if self.is_draining and self.reads_at_stop and connection.stream.has_discarded_input:
+            self.has_discarded_input = True
         if connection.broker.retries_puts and connection.broker.pending_puts:
             self._retrying.add(connection.broker)
         self.network.free_sockets += 1

@@ -37,7 +37,6 @@ class Shutdown:
         self._started_at = self._now()
         self._grace_s = math.inf if grace_s is None else grace_s
         self._grace_ended = grace_ended
-        self._discards_input = False
 
     async def run(self, closed_producers: Iterable[Access]) -> int:
         """Return the number of connections that were aborted at the end of the grace period."""
@@ -51,7 +50,7 @@ class Shutdown:
         for connection in remaining:
             connection.abort("drain")
         await self._wait_for_puts(closed_producers)
-        if self._discards_input:
+        if site.has_discarded_input:
             _log.warning(
                 "listener %s stopped before it had read all input, so messages may be lost. Their "
                 "senders got no error; stop publishers before the listener",
@@ -77,7 +76,6 @@ class Shutdown:
             connection.broker.end_subscriptions()
         if sockets.provider is None:  # otherwise the next process accepts the backlog
             await self._wait_until_quiet()
-            self._discards_input = site.has_waiting_clients
         await site.stop_accepting()
         await self._wait_until_quiet()  # includes the clients that were accepted last
 
@@ -95,7 +93,8 @@ class Shutdown:
 
     def _expects_input(self) -> bool:
         return self._site.has_waiting_clients or any(
-            each.has_unprocessed or each.stream.is_in_handshake for each in self._site.connections
+            each.has_unprocessed or each.stream.is_in_handshake or each.broker.pending_puts
+            for each in self._site.connections
         )
 
     async def _drain_connections(self) -> None:
@@ -113,7 +112,7 @@ class Shutdown:
                     if self._site.reads_at_stop and connection.has_unprocessed:
                         if has_time and not must_abort and connection.stream.has_received_eof:
                             continue
-                        self._discards_input = True
+                        connection.stream.has_discarded_input = True
                     drained.add(connection)
                     connection.drain()
                 if must_abort:

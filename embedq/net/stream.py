@@ -45,7 +45,7 @@ class StreamHandler:
         """Handle the end of the connection. No further events follow."""
 
 
-#: Ignores events that arrive after a connection has closed.
+#: Replaces the handler of a closed connection, to ignore late events and break a reference cycle.
 _NULL_HANDLER: Final = StreamHandler()
 
 
@@ -62,7 +62,7 @@ class WriteBuffer:
     `is_blocked` is true while asyncio's own buffer is not empty, which saves querying its size.
     """
 
-    __slots__ = ("_buffered", "_callbacks", "_parts", "_transport", "is_blocked", "sent", "written")
+    __slots__ = ("_buffered", "_parts", "_transport", "_writes", "is_blocked", "sent", "written")
 
     def __init__(self, transport: asyncio.WriteTransport) -> None:
         self._transport = transport
@@ -70,7 +70,7 @@ class WriteBuffer:
         transport.set_write_buffer_limits(high=0)
         self._parts: list[bytes] = []
         self._buffered = 0
-        self._callbacks: deque[tuple[int, WriteCallback]] = deque()
+        self._writes: deque[tuple[int, WriteCallback]] = deque()
         self.is_blocked = False
         self.written = self.sent = 0
 
@@ -82,7 +82,7 @@ class WriteBuffer:
         self.written += size
         self._buffered += size
         if on_written is not None:
-            self._callbacks.append((self.written, on_written))
+            self._writes.append((self.written, on_written))
 
     @property
     def unsent(self) -> int:
@@ -122,20 +122,20 @@ class WriteBuffer:
 
     def notify_written(self) -> None:
         """Run the callbacks of writes that have reached the kernel."""
-        callbacks = self._callbacks
+        writes = self._writes
         # An aborted transport has discarded its buffer, which must not count as sent.
-        if not callbacks or self._transport.is_closing():
+        if not writes or self._transport.is_closing():
             return
         sent = self.written - self.unsent
-        while callbacks and callbacks[0][0] <= sent:
-            callbacks.popleft()[1](True)
+        while writes and writes[0][0] <= sent:
+            writes.popleft()[1](True)
 
     def discard(self) -> None:
         """Drop the buffered bytes and run all callbacks. Only completed writes succeed."""
         self._parts = []
         self._buffered = 0
-        while self._callbacks:
-            end, callback = self._callbacks.popleft()
+        while self._writes:
+            end, callback = self._writes.popleft()
             callback(end <= self.sent)
 
 
@@ -183,6 +183,7 @@ class Stream(asyncio.BufferedProtocol):
         self.last_read_at = self.last_write_at = now()
         #: Whether the client has sent EOF.
         self.has_ended = False
+        self.has_discarded_input = False
 
     @property
     def is_open(self) -> bool:
@@ -371,7 +372,7 @@ class Stream(asyncio.BufferedProtocol):
         if not self._handler.on_connect():
             self._transport = None
             connected.abort()
-            self._drop_handler()
+            self._handler = _NULL_HANDLER
             return
         self._output = WriteBuffer(connected)
         sock = connected.get_extra_info("socket")
@@ -420,16 +421,13 @@ class Stream(asyncio.BufferedProtocol):
         """Fail the pending writes and notify the handler."""
         if self._transport is None:
             return  # the connection was refused
+        self.has_discarded_input |= self.has_unread
         self._transport = None  # the callbacks below must not close it again
         if self._output is not None:
             self._written = self._output.written
             output, self._output = self._output, None
             output.discard()
         self._handler.on_close(exc)
-        self._drop_handler()
-
-    def _drop_handler(self) -> None:
-        """Break the reference cycle with the handler."""
         self._handler = _NULL_HANDLER
 
 

@@ -340,3 +340,112 @@ def test_stop_waits_for_the_put_of_a_closed_connection(
     listener.close()
     assert consume(queue, 1) == [b"x"]
     assert warnings() == []
+
+
+def block_a_put(broker, dialect, listener, client):
+    """Return a full queue for which a put of `client` waits."""
+    queue = broker.queue("q", bytes, max_length=1)
+    queue.put(b"first")
+    client.sendall(encode(dialect, [b"second"]))
+    wait_until(lambda: pending_puts(listener))
+    return queue
+
+
+def test_reading_continues_while_a_put_is_pending(broker, dialect, connect, warnings):
+    listener = broker.listen(dialect.url)
+    client = connect(listener)
+    queue = block_a_put(broker, dialect, listener, client)
+    begin_stop(listener)
+    assert keeps_waiting(listener)
+    client.sendall(encode(dialect, [b"third"]))
+    assert consume(queue, 3) == [b"first", b"second", b"third"]
+    listener.close()
+    assert warnings() == []
+
+
+@pytest.mark.parametrize("end", ["stored", "aborted"])
+@pytest.mark.parametrize("limit", [1, 4], ids=["paused", "reading"])
+def test_input_of_a_drained_connection_is_logged(
+    broker, dialect, connect, warnings, set_delay, *, limit, end
+):
+    set_delay(0)
+    listener = broker.listen(dialect.url, limits=NetLimits(pending_puts=limit))
+    client = connect(listener)
+    queue = block_a_put(broker, dialect, listener, client)
+    (connection,) = listener.inner._site.connections
+    begin_stop(listener)
+    wait_until(lambda: connection.is_closing)
+    bytes_in = connection.stream.bytes_in
+    client.sendall(encode(dialect, [b"third"]))
+    wait_until(lambda: connection.stream.bytes_in > bytes_in or connection.has_unread)
+    expected = [UNREAD]
+    if end == "stored":
+        assert consume(queue, 2) == [b"first", b"second"]
+    else:
+        listener.inner.end_grace_period()
+        expected.append(UNSTORED)
+    listener.close()
+    assert warnings() == expected
+
+
+def test_client_that_connects_as_the_socket_closes_is_logged(broker, dialect, warnings):
+    listener = broker.listen(dialect.url)
+    site = listener.inner._site
+    ignore_new_connections = site._ignore_new_connections
+
+    def ignore_and_publish():
+        ignore_new_connections()
+        send_and_close(dial(listener), encode(dialect, [b"x"]))
+        wait_until(lambda: site.has_waiting_clients)
+
+    site._ignore_new_connections = ignore_and_publish
+    stop(listener)
+    assert warnings() == [UNREAD]
+
+
+sspq_requests = pytest.mark.parametrize(
+    ("packet", "dead"),
+    [(sspq.Receive(), True), (sspq.DeadReceive(), True), (sspq.DeadReceive(), False)],
+)
+
+
+@sspq_requests
+def test_sspq_request_is_refused_after_the_reading(broker, connect, warnings, packet, dead):
+    listener = broker.listen(SspqDialect.url, dead=dead)
+    client, data = connect(listener), encode(SspqDialect(), [b"x"])
+    begin_stop(listener, lambda: client.sendall(sspq.encode(packet) + data[:-1]))
+    wait_until(lambda: listener.stats.bytes_in)
+    bytes_out = listener.stats.bytes_out
+    client.sendall(data[-1:])
+    listener.close()
+    assert bytes_out == 0
+    assert client.recv(1 << 16) == sspq.encode(sspq.NoReceive())
+    assert warnings() == []
+
+
+@sspq_requests
+def test_sspq_requests_of_a_closed_client_discard_no_input(
+    broker, connect, warnings, packet, dead
+):
+    listener = broker.listen(SspqDialect.url, dead=dead, limits=LIMITS)
+    client = connect(listener)
+    data = b"".join(encode(SspqDialect(), [each]) + sspq.encode(packet) for each in BODIES)
+    stop(listener, lambda: send_and_close(client, data))
+    assert stored(broker) == BODIES
+    assert warnings() == []
+
+
+def test_waiting_sspq_request_gets_no_dead_letter(broker, connect):
+    queue = broker.queue("q", bytes)
+    queue.put(b"x")
+    listener, running = broker.listen(SspqDialect.url), broker.listen(SspqDialect.url)
+    client, publisher, other = connect(listener), connect(listener), connect(running)
+    client.sendall(sspq.encode(sspq.DeadReceive()))
+    wait_until(lambda: listener.stats.bytes_in)
+    begin_stop(listener, lambda: publisher.sendall(SspqDialect.fragment))
+    other.sendall(sspq.encode(sspq.DeadReceive()))
+    queue.get().reject("invalid")
+    wait_until(lambda: listener.stats.bytes_out or running.stats.bytes_out)
+    publisher.close()
+    assert client.recv(1 << 16) == sspq.encode(sspq.NoReceive())
+    assert other.recv(1 << 16) == sspq.encode(sspq.Send(b"x", 0))

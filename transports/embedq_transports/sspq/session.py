@@ -67,7 +67,7 @@ class SspqSession(Session):
         self._wire = ServerWire(config.limits)
         self._held: Delivery | HeldDeadLetter | None = None
         self._waiting: Subscription | DeadLetterRequest | None = None
-        self._has_ended = False
+        self._has_ended = self._has_deferred_refusal = False
         connection.broker.retries_puts = connection.broker.retries_rejected = True
 
     def received(self, data: bytes) -> None:
@@ -84,9 +84,10 @@ class SspqSession(Session):
 
     def draining(self) -> None:
         """Answer a pending request with NO_RECEIVE."""
-        if self._waiting is not None:
+        if self._waiting is not None or self._has_deferred_refusal:
+            self._has_deferred_refusal = False
             self._stop_waiting()
-            self._refuse()
+            self._connection.write(encode(NoReceive()))
 
     def lost(self, cause: str) -> None:
         """Requeue an unconfirmed message at the tail. Counts an attempt except at shutdown."""
@@ -214,6 +215,9 @@ class SspqSession(Session):
         self._send(delivery, retries_left(delivery.max_attempts, delivery.attempt))
 
     def _deliver_letter(self, letter: HeldDeadLetter) -> None:
+        if self._connection.site.is_draining:
+            letter.release()  # `draining` answers the request
+            return
         self._waiting = None
         self._send(letter, 0)
 
@@ -235,7 +239,11 @@ class SspqSession(Session):
         self._refuse()
 
     def _refuse(self) -> None:
-        self._connection.write(encode(NoReceive()))
+        if self._connection.site.is_draining:
+            # A consumer would repeat its request, and a write to a closed client discards input.
+            self._has_deferred_refusal = True
+        else:
+            self._connection.write(encode(NoReceive()))
 
     def _stop_waiting(self) -> None:
         waiting, self._waiting = self._waiting, None
