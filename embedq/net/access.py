@@ -125,6 +125,8 @@ class Access(AliasOverrides):
         #: Whether the listener is stopping, and the number of pending puts that began since then.
         self.is_stopping = False
         self.late_puts = 0
+        #: Whether the client has ever put a message, and whether it was ever delivered one.
+        self.has_put = self.has_consumed = False
         #: The puts whose queue is being looked up, by queue name.
         self._unresolved: dict[str, list[tuple[Draft, PutCallback]]] = {}
 
@@ -169,6 +171,7 @@ class Access(AliasOverrides):
         size = len(draft.body)
         refusal = self._check_put(queue, size)
         size += _MESSAGE_OVERHEAD_BYTES
+        self.has_put = True
         self.pending_puts += 1
         self.pending_bytes += size
         self._begin()
@@ -544,6 +547,7 @@ class Access(AliasOverrides):
         if self.is_closed:
             delivery.release()
         else:
+            self.has_consumed = True
             self._owner.run_callback(lambda: subscription.run_deliver(delivery))
 
     def subscription_failed(self, subscription: Subscription, error: EmbedqError) -> None:

@@ -879,8 +879,9 @@ class Site(AliasOverrides):
     def remove_connection(self, connection: Connection, cause: str) -> None:
         """Unregister a closed connection and update the statistics."""
         self.connections.pop(connection, None)
-        if self.is_draining and self.reads_at_stop and connection.stream.has_discarded_input:
-            self.has_discarded_input = True
+        only_consumes = connection.broker.has_consumed and not connection.broker.has_put
+        if self.is_draining and self.reads_at_stop and not only_consumes:
+            self.has_discarded_input |= connection.stream.has_discarded_input
         if connection.broker.retries_puts and connection.broker.pending_puts:
             self._retrying.add(connection.broker)
         self.network.free_sockets += 1

@@ -449,3 +449,32 @@ def test_waiting_sspq_request_gets_no_dead_letter(broker, connect):
     publisher.close()
     assert client.recv(1 << 16) == sspq.encode(sspq.NoReceive())
     assert other.recv(1 << 16) == sspq.encode(sspq.Send(b"x", 0))
+
+
+@pytest.mark.parametrize(("bodies", "expected"), [([], []), ([b"x"], [UNREAD])])
+def test_input_of_a_consumer_is_logged_only_if_it_has_put(
+    broker, dialect, warnings, set_delay, bodies, expected
+):
+    set_delay(0)
+    broker.queue("q", bytes).put(b"held")
+    listener = broker.listen(dialect.url)
+    with closing(dialect.connect(listener)) as consumer:
+        assert consumer.get() == b"held"
+        bytes_in, data = listener.stats.bytes_in, encode(dialect, bodies) + dialect.fragment
+        consumer.socket.sendall(data)
+        wait_until(lambda: listener.stats.bytes_in == bytes_in + len(data))
+        stop(listener)
+    assert warnings() == expected
+
+
+def test_input_of_a_dead_letter_consumer_is_not_logged(broker, connect, warnings, set_delay):
+    set_delay(0)
+    queue = broker.queue("q", bytes)
+    queue.put(b"x")
+    queue.get().reject("invalid")
+    listener = broker.listen(SspqDialect.url)
+    client = connect(listener)
+    client.sendall(sspq.encode(sspq.DeadReceive()) + sspq.encode(sspq.Confirm())[:-1])
+    assert client.recv(1 << 16) == sspq.encode(sspq.Send(b"x", 0))
+    stop(listener)
+    assert warnings() == []

@@ -219,6 +219,7 @@ class SspqSession(Session):
             letter.release()  # `draining` answers the request
             return
         self._waiting = None
+        self._connection.broker.has_consumed = True
         self._send(letter, 0)
 
     def _send(self, held: Delivery | HeldDeadLetter, retries: int) -> None:
