@@ -418,7 +418,8 @@ class Access(AliasOverrides):
                 return
             if network.backend.ids.earlier:  # a delivery of a replaced database can fill a window
                 for subscription in self.subscriptions:
-                    if (held := subscription.find(message_id)) and not held.lease.token:
+                    held = subscription.find(message_id)
+                    if held is not None and held.queue == queue and not held.lease.token:
                         held.settle(ending, settled)
                         return
             try:

@@ -377,3 +377,67 @@ def test_sspq_client_receives_the_first_dead_letter_of_each_database(path, clien
                 wait_until(lambda: not orders.dead)
             if body == b"new":
                 client.stop()
+
+
+def test_settings_of_a_recreated_queue_do_not_apply_to_the_one_in_the_backup(path, client):
+    backup = path.with_name("backup.db")
+    with host(path) as run:
+        client.queue("orders").put_many(["old"] * 3)
+        run(f"broker.backup({str(backup)!r})")
+        client.queue("orders").delete()
+        orders = client.queue("orders", max_length=2, when_full="drop_oldest")
+    replace(path, backup)
+    with host(path):
+        orders.put("last")
+        assert len(bodies(orders)) == 4
+
+
+def test_restart_does_not_declare_a_schedule_whose_row_was_deleted(path, client):
+    job = client.job(abs, name="job")
+    client.schedule(every="1h", args=(1,), name="hourly")(job)
+    with host(path) as run:
+        client.jobs.scheduler.declare_all()
+        run("broker.jobs.remove_schedule('hourly')")
+        client.jobs.set_schedule("hourly", job, every="2h", args=[2])
+        run("broker.jobs.remove_schedule('hourly')")
+    with host(path):
+        client.stats()
+        assert client.jobs.scheduler.declare_all().admin.schedule_list() == []
+
+
+def test_group_keeps_its_declared_start_in_a_client_and_its_worker_processes(path, client):
+    orders, following = client.queue("orders"), path.with_name("next.db")
+    with Broker(following) as other:
+        other.queue("orders").put("order")
+    with closing(RemoteEngine(path, host_timeout=TIMEOUT_S)) as worker:
+        with host(path):
+            orders.group("audit", start="end")
+            orders.get_many(1, group="audit")
+            worker.declarations = client.backend.declarations.of_group("orders", "audit")
+            client.stop()
+            worker.open(TIMEOUT_S)
+            (group,) = worker.existing_queue("orders").groups
+        replace(path, following)
+        with host(path):
+            assert worker.wait_claim(group, 1, 0) == []
+
+
+def test_phpmq_ack_with_a_reused_id_settles_the_message_of_its_own_queue(path, client):
+    with Broker(backup := path.with_name("backup.db")):
+        listener = client.listen("phpmq://127.0.0.1:0?windows=per-queue")
+    replace(path, backup)
+    with ExitStack() as stack:
+        with host(path):
+            client.start()
+            consumer = stack.enter_context(closing(PhpmqClient(listener.address)))
+            client.queue("first").put(b"old")
+            consumer.consume(b"first", 1)
+            old = consumer.receive()
+        replace(path, backup)
+        with host(path):
+            client.queue("second").put(b"new")
+            consumer.consume(b"second", 1)
+            assert consumer.receive().id == old.id
+            consumer.ack(b"second", old.id)
+            wait_until(lambda: not bodies(client.queue("second")))
+            client.stop()

@@ -65,8 +65,19 @@ class Declarations:
                 if changes.get("protocol_defaults"):
                     changes.clear()
                 changes.update(args[1])
+        elif _has_default_start(method, args):
+            self._calls.setdefault((method, *args[:2]), args)
         else:
             self._calls[method, *args[: _DECLARING[method]]] = args
+
+    def of_group(self, queue: str, group: str) -> Declarations:
+        """Return a group's declarations for a worker process, which can reconnect first."""
+        found = Declarations()
+        found._calls["declare", queue] = queue, {}
+        for key, args in self._calls.copy().items():
+            if key[1:] == (queue, group):
+                found._calls[key] = args
+        return found
 
     def repeat(self, admin: Admin, lost: Container[tuple[str, ...]]) -> None:
         """Repeat the declarations for the results of `lost_names`. Raises StorageError."""
@@ -76,7 +87,7 @@ class Declarations:
             if not is_queue_lost and tuple(names) not in lost:
                 continue  # the database has it, or it was deleted before the backup
             try:
-                if method in {"group", "declare_group"} and args[2:] in {(), ("auto",), (FIRST,)}:
+                if _has_default_start(method, args):
                     # The groups that are created together receive the same messages.
                     is_first = is_queue_lost or not admin.info(names[0]).groups
                     if from_beginning.setdefault(names[0], is_first):
@@ -87,6 +98,10 @@ class Declarations:
                 raise
             except EmbedqError as error:
                 _log.warning("cannot declare %r again: %s", "/".join(names) or method, error)
+
+
+def _has_default_start(method: str, args: tuple[Any, ...]) -> bool:
+    return method in {"group", "declare_group"} and args[2:] in {(), ("auto",), (FIRST,)}
 
 
 def _repeat(admin: Admin, method: str, args: tuple[Any, ...]) -> None:
@@ -105,11 +120,14 @@ def _repeat(admin: Admin, method: str, args: tuple[Any, ...]) -> None:
         getattr(admin, method)(*args)
 
 
-def lost_names(queues: Iterable[RemoteQueue], after: tuple[int, int]) -> set[tuple[str, ...]]:
+def lost_names(
+    admin: Admin, queues: dict[str, RemoteQueue], after: tuple[int, int]
+) -> set[tuple[str, ...]]:
     """Return the queues and groups above `Welcome.replaced_after`, and () for the database."""
     lost: set[tuple[str, ...]] = set() if any(after) else {()}
-    for queue in queues:
-        if queue.id > after[0]:
+    in_backup = {name for name, info in find_queues(admin, queues).items() if info.id <= after[0]}
+    for queue in queues.values():
+        if queue.id > after[0] and queue.name not in in_backup:
             lost.add((queue.name,))
         lost.update((queue.name, each.name) for each in queue.groups if each.id > after[1])
     return lost

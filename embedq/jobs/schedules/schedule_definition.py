@@ -35,6 +35,8 @@ class Schedule(msgspec.Struct):
     #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
     declared_at: int | None = None
     handshakes: int = 0
+    #: `backend.ids` at the declaration. A recreated or restored database has another object.
+    ids: object = None
     #: For `older_schedules`: the definition that this one replaced, and the monotonic time since
     #: which the stored one appears to belong to a stopped process.
     replaced: ScheduleDefinition | None = None

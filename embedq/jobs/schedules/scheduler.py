@@ -117,19 +117,17 @@ class Scheduler(ServiceFactory):
         backend = backend or self._broker.backend
         with self._lock:
             self._register_queues()
-            now, can_renew = backend.now_ms(), backend.supports(Feature.SCHEDULE_DECLARATIONS)
+            now = backend.now_ms()
             for schedule in list(self.schedules.values()):
-                if schedule.backend is not backend or schedule.declared_at is None:
+                ids = backend.ids
+                if schedule.ids is not ids or schedule.declared_at is None:
                     _declare(schedule, backend, backend.now_ms())
-                elif (
-                    can_renew
-                    and schedule.next_tick is not None
-                    and (
-                        schedule.handshakes != backend.handshakes  # the database may lack it
-                        or schedule.last_tick > now  # another process may have reset the schedule
-                    )
+                    schedule.ids = ids
+                elif schedule.next_tick is not None and (
+                    schedule.handshakes != backend.handshakes
+                    or schedule.last_tick > now  # another process may have reset the schedule
                 ):
-                    _declare(schedule, backend, now)
+                    _renew(schedule, backend, now)
         return backend
 
     def run_due(self, backend: Backend | None = None) -> int:
