@@ -306,6 +306,7 @@ class Connection(AliasOverrides, StreamHandler):
         """Close immediately and discard unsent data."""
         self.cause = self.cause or cause
         self._closing = True
+        self.stream.has_discarded_input |= self.has_unread
         self.stream.abort()
 
     def _finish(self, cause: str, linger_s: float) -> None:
@@ -313,6 +314,8 @@ class Connection(AliasOverrides, StreamHandler):
             return
         self._closing = True
         self._finishing = None
+        # Check before the last output, because a reply to it contains no message.
+        self.stream.has_discarded_input |= self.has_unread
         self.stream.flush()
         if self.stream.unsent:
             self.stream.write(

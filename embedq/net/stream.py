@@ -421,7 +421,8 @@ class Stream(asyncio.BufferedProtocol):
         """Fail the pending writes and notify the handler."""
         if self._transport is None:
             return  # the connection was refused
-        self.has_discarded_input |= self.has_unread
+        if exc is not None:
+            self.has_discarded_input |= self.has_unread
         self._transport = None  # the callbacks below must not close it again
         if self._output is not None:
             self._written = self._output.written

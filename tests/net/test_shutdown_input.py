@@ -16,6 +16,7 @@ import pytest
 from embedq import Broker
 from embedq.net import TLS, NetLimits, shutdown, sockets
 from embedq.net.puts import PutBatcher
+from embedq.net.stream import Stream
 from embedq_transports.phpmq import wire as phpmq
 from embedq_transports.sspq import wire as sspq
 from tests.conformance.transport_suite import dial, pending_puts, reset
@@ -129,6 +130,20 @@ def test_clients_in_the_backlog_are_accepted(broker, dialect, warnings):
 
     stop(listener, publish)
     assert sorted(stored(broker)) == BODIES[:30]
+    assert warnings() == []
+
+
+def test_reply_to_the_last_output_causes_no_warning(broker, connect, warnings, monkeypatch):
+    def reply_and_close(stream, error):
+        client.sendall(sspq.encode(sspq.Receive()))
+        wait_until(lambda: stream.has_unread)
+        connection_lost(stream, error)
+
+    connection_lost = Stream.connection_lost
+    monkeypatch.setattr(Stream, "connection_lost", reply_and_close)
+    listener = broker.listen(SspqDialect.url)
+    client = connect(listener)
+    stop(listener, lambda: client.sendall(sspq.encode(sspq.Receive())))
     assert warnings() == []
 
 
