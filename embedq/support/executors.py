@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 #: The largest size of asyncio's default executor.
 _LOOP_THREADS: Final = 32
+#: The interval at which an exit guard checks for threads of the application, and its last wait.
+_EXIT_WAIT_S: Final = 1.0
 #: The message of `ThreadPoolExecutor`, for which a host leaves the request to the next host.
 _REFUSAL: Final = "cannot schedule new futures after shutdown"
 _REFUSAL_ENDINGS: Final = ("interpreter shutdown", "after shutdown")
@@ -85,7 +87,9 @@ class ThreadPool(futures.Executor):
             with join_hint():
                 thread.start()
             self._threads.add(thread)
-            _ExitGuard(target=thread.join, name="embedq-exit-guard", daemon=False).start()
+            _ExitGuard(
+                target=partial(_join, thread), name="embedq-exit-guard", daemon=False
+            ).start()
         except RuntimeError as error:
             if threading.main_thread().is_alive():  # An ordinary exit is joining idle executors.
                 raise RuntimeError(_REFUSAL) from error
@@ -113,6 +117,13 @@ class ThreadPool(futures.Executor):
         if wait:
             for thread in self._threads.copy():
                 thread.join()
+
+
+def _join(thread: threading.Thread) -> None:
+    """Wait for a pool's thread. The wait is limited, because its call may need a closed pool."""
+    while thread.is_alive() and is_exit_delayed():
+        thread.join(_EXIT_WAIT_S)
+    thread.join(_EXIT_WAIT_S)
 
 
 def is_exit_delayed() -> bool:

@@ -181,9 +181,10 @@ def consume():
 def test_exit_waits_for_a_running_call_and_refuses_further_calls(late):
     script = """
 import atexit, contextlib, threading, time
-from embedq.support.executors import ThreadPool
+from embedq.support import executors
 
-pool, began = ThreadPool(1, "test"), threading.Event()
+executors._EXIT_WAIT_S = 3600
+pool, began = executors.ThreadPool(1, "test"), threading.Event()
 atexit.register(print, "exit")
 
 def call():
@@ -200,6 +201,23 @@ def begin():
 """
     ended = run([sys.executable, "-c", script + late], capture_output=True, text=True)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "finished\nexit\n", "")
+
+
+@pytest.mark.slow
+@needs_late_threads
+def test_endless_call_does_not_prevent_the_exit():
+    script = "from embedq.support.executors import ThreadPool"
+    script += LATE.format("ThreadPool(1, 'test').submit(threading.Event().wait)")
+    ended = run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+@pytest.mark.slow
+def test_open_broker_without_consumers_starts_if_python_starts_no_threads(path):
+    script = f"import embedq; broker = embedq.Broker({str(path)!r}); broker.wait_until_served()"
+    script += REFUSE_THREADS + LATE.format("broker.start(); print('started')")
+    ended = run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert ended.stdout == "started\n", ended.stderr
 
 
 @pytest.mark.slow
