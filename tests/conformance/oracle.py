@@ -932,6 +932,7 @@ class OracleStore:
     is_local = True
     is_lost = False
     lost_groups = ()
+    epoch_starts = ()
 
     def __init__(self, clock: Clock | None = None, *, key: bytes | None = None) -> None:
         key = new_store_key() if key is None else key
