@@ -299,6 +299,13 @@ class QueueDefaults(msgspec.Struct, frozen=True):
         is_default = getattr(policy, setting) == getattr(self.policy, setting)
         return is_default and setting not in self.pinned.get(queue, ())
 
+    def own_settings(self, queue: int, policy: QueuePolicy) -> tuple[str, ...]:
+        """Return the names of the settings that are known to have been given explicitly."""
+        if policy.protocol_defaults:
+            return ()
+        names = QueuePolicy.__struct_fields__
+        return tuple(name for name in names if not self.applies(queue, policy, name))
+
 
 def is_integer(value: object) -> TypeGuard[int]:
     """Return whether a value is an int, but not a bool. `RetryPolicy().max_attempts` is one."""

@@ -42,7 +42,8 @@ class LimitKeyService(ServiceFactory):
     def compute(self, backend: Backend) -> bool:
         """Report all keys that the host is waiting for. Return whether there were any."""
         keys: dict[int, str] = {}
-        while bodies := backend.admin.limit_keys_exchange(self._queue, JOB_GROUP, keys):
+        exchange = backend.admin.limit_keys_exchange  # bound to the database that issues the seqs
+        while bodies := exchange(self._queue, JOB_GROUP, keys):
             keys = {seq: self._key_of(body) for seq, body in bodies.items()}
         return bool(keys)
 

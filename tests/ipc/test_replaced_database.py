@@ -6,7 +6,8 @@ import socket
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +15,10 @@ from embedq import Broker, GroupNotFound, JobNotFound, Limits, StaleLease, curre
 from embedq.errors import HostGone
 from embedq.ipc.client import engine
 from embedq.ipc.client.engine import RemoteEngine
+from embedq.jobs.limit_keys import LimitKeyService
 from embedq.storage.sql_store import SEQ_BLOCK
+from embedq.workers.groups import KnownGroup
+from embedq.workers.worker_process import _open_group
 from tests.interop.phpmq_client import PhpmqClient
 from tests.ipc.replacing import host, replace
 from tests.polling import wait_until
@@ -253,10 +257,10 @@ def test_interrupted_handshake_is_repeated(path, client, monkeypatch, caplog):
 def test_starting_worker_process_learns_that_the_ids_of_its_parent_are_invalid(path, client):
     with host(path):
         known = client.backend.known_ids
-    for has_rebound in (False, True):
+    for replaced_after in (None, (0, 0)):
         with host(path), closing(RemoteEngine(path, known=known)) as worker:
             worker.open(TIMEOUT_S)
-            assert worker.has_rebound is has_rebound
+            assert worker.replaced_after == replaced_after
         replace(path)
 
 
@@ -441,3 +445,64 @@ def test_phpmq_ack_with_a_reused_id_settles_the_message_of_its_own_queue(path, c
             consumer.ack(b"second", old.id)
             wait_until(lambda: not bodies(client.queue("second")))
             client.stop()
+
+
+def test_declared_setting_replaces_a_default_but_not_an_equal_explicit_value(path, client):
+    orders = client.queue("orders", max_attempts=1, lease=7)
+    with host(path):
+        orders.stats()
+    with Broker(path.with_name("next.db"), limits=Limits(lease_default_s=600)) as other:
+        other.queue("orders", max_attempts=5).stats()
+    replace(path, path.with_name("next.db"))
+    with host(path):
+        policy = client.backend.admin.info("orders").policy
+        assert (policy.max_attempts, policy.lease_ms) == (5, 7000)
+
+
+@pytest.mark.parametrize(("start", "expected"), [("end", 0), ("auto", 1)])
+def test_starting_worker_process_uses_the_declared_start(path, start, expected):
+    with Broker(path.with_name("next.db")) as other:
+        other.queue("orders").put("order")
+        other.queue("orders").group("first", start="beginning")
+    with host(path), closing(RemoteEngine(path)) as parent:
+        parent.open(TIMEOUT_S)
+        queue = parent.declare("orders", {})
+        known = KnownGroup(
+            id=parent.group(queue, "audit", start).id, queue_id=queue.id, policy=queue.policy
+        )
+    replace(path, path.with_name("next.db"))
+    with host(path), closing(RemoteEngine(path, known=parent.known_ids)) as worker:
+        worker.declarations = parent.declarations.of_group("orders", "audit")
+        worker.open(TIMEOUT_S)
+        group = _open_group(worker, SimpleNamespace(queue="orders", group="audit"), known)
+        assert len(worker.wait_claim(group, 1, 0)) == expected
+
+
+def test_limit_key_of_an_old_call_is_not_reported_for_a_new_one(path, client):
+    def replace_once(tenant):
+        tenants.append(tenant)
+        if tenant == "old":
+            hosts.close()
+            replace(path)
+            enqueue_in_new_host("new")
+        return tenant
+
+    def enqueue_in_new_host(tenant):
+        hosts.enter_context(host(path, "job"))
+        group = client.backend.group(client.backend.existing_queue("job"))
+        without_key.enqueue(tenant)
+        client.backend.admin.set_limits("job", "default", limits)
+        assert client.backend.wait_claim(group, 1, 0) == []
+        assert client.backend.admin.limit_keys_exchange("job", "default", {})  # another worker
+
+    tenants, without_key = [], client.job(lambda tenant: 0, name="job")
+    with Broker(":memory:") as other:
+        job = other.job(lambda tenant: 0, name="job", fair=True, limit_key=replace_once)
+        limits = wait_until(lambda: other.backend.admin.limits("job", "default"))
+    service = LimitKeyService("job", {"job": job})
+    with ExitStack() as hosts:
+        enqueue_in_new_host("old")
+        with suppress(StaleLease):
+            service.compute(client.backend)
+        service.compute(client.backend)
+        assert tenants == ["old", "new"]

@@ -23,7 +23,7 @@ from embedq.errors import (
 )
 from embedq.ipc.client.handles import RemoteQueue
 from embedq.ipc.rpc import method_specs
-from embedq.policy import QueuePolicy
+from embedq.policy import QueueDefaults
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -39,7 +39,13 @@ _DECLARING: Final = {
 _REMOVING: Final = {"delete_queue": 1, "remove_group": 2}
 #: The methods that write for a delivery, apart from those with `seq` and `token`.
 _DELIVERY_METHODS: Final = frozenset(
-    {"claim_successors", "settle_successors", "job_save_late_step", "job_save_logs"}
+    {
+        "claim_successors",
+        "settle_successors",
+        "job_save_late_step",
+        "job_save_logs",
+        "limit_keys_exchange",
+    }
 )
 
 
@@ -109,11 +115,13 @@ def _repeat(admin: Admin, method: str, args: tuple[Any, ...]) -> None:
     if method == "declare":
         queue, changes = args[0], dict(args[1])
         with suppress(QueueNotFound):
-            stored, default = admin.info(queue).policy, QueuePolicy()
-            for name in () if stored.protocol_defaults else args[1]:
-                if getattr(stored, name) != getattr(default, name):
-                    del changes[name]
-            if stored.max_length is not None:
+            info = admin.info(queue)
+            own = info.own_settings
+            if own is None:
+                own = QueueDefaults().own_settings(info.id, info.policy)
+            for name in own:
+                changes.pop(name, None)
+            if info.policy.max_length is not None:
                 changes.pop("when_full", None)
         admin.declare(queue, changes)
     elif method != "set_limits" or not admin.limits(*args[:2]):
