@@ -342,9 +342,13 @@ class Job(Generic[P, C, R]):
         """Return the options of `using` that differ from the declaration, except `limit_key`."""
         declared = _default_put_options(self.declared_options)
         names = [name for name, value in self._options.items() if declared.get(name) != value]
-        names += ["queue"] * (self.queue != self._declared_queue)
-        names += ["timeout"] * (self._call_timeout is not None)
-        return names + ["transaction"] * (self.transaction is not None)
+        if self.queue != self._declared_queue:
+            names.append("queue")
+        if self._call_timeout is not None:
+            names.append("timeout")
+        if self.transaction is not None:
+            names.append("transaction")
+        return names
 
     def limit_key_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the limit key of a call, or None if the job has no `limit_key`."""
