@@ -38,7 +38,7 @@ API: Final = """
     embedq.broker.monitoring.history:JobStats
     embedq.app.worker_info:WorkerInfo embedq.app.worker_info:RunningJob
     embedq:Job embedq:JobCall embedq:JobHandle embedq:JobStatus embedq.jobs.registry:Jobs
-    embedq.jobs.logs.records:JobLogRecord embedq:JobLogFilter
+    embedq.jobs.named:NamedJob embedq.jobs.logs.records:JobLogRecord embedq:JobLogFilter
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq:gather embedq:wait_for embedq:sleep embedq:first embedq:continue_as
     embedq.jobs.context:JobContext embedq:Outbox embedq:OutboxStatus

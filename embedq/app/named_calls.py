@@ -1,4 +1,4 @@
-"""Enqueueing by job name, for the commands and the HTTP API, which need not import the job."""
+"""Enqueueing by job name, for the commands, the HTTP API and `Jobs.named`."""
 
 from __future__ import annotations
 
@@ -45,11 +45,12 @@ def call_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
     return merged
 
 
-def find_job_queue(backend: Backend, name: str) -> str:
+def find_job_queue(backend: Backend, name: str, option: str = "--queue") -> str:
     """Return the queue that the latest worker has declared for a job. Raises QueueNotFound.
 
     Workers and hosts up to 0.6.0 do not store it, so calls and schedules are the fallback.
     """
+    backend.require(Feature.JOBS)
     admin = backend.admin
     declared = {
         job: consumer.queue
@@ -74,5 +75,5 @@ def find_job_queue(backend: Backend, name: str) -> str:
         f"cannot find the queue of job {name!r}: no running worker declares the job, and the "
         f"database {backend.path} has no call or schedule of it",
         hint=(f"did you mean {similar[0]}? Otherwise " if similar else "check the name, or ")
-        + "pass --queue; by default, a job's queue has the name of the job",
+        + f"pass {option}; by default, a job's queue has the name of the job",
     )

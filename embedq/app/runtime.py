@@ -14,6 +14,7 @@ from embedq.limits import Limits
 if TYPE_CHECKING:
     import asyncio
 
+    from embedq.broker.backend import Backend
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.registry import Consumers
 
@@ -32,6 +33,12 @@ class Runtime:
     shares_connections = False
     #: Whether each enqueue runs the due jobs.
     is_eager = False
+
+    def job_queue(self, backend: Backend, name: str) -> str:
+        """Return the queue for a call by name. Raises QueueNotFound."""
+        from embedq.app.named_calls import find_job_queue  # noqa: PLC0415  # lazy import
+
+        return find_job_queue(backend, name, option="queue= to jobs.named()")
 
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""

@@ -78,6 +78,9 @@ class JobRuntime(Protocol):
     requires_start: bool
     is_eager: bool
 
+    def job_queue(self, backend: Backend, name: str) -> str:
+        """Return the queue for a call by name."""
+
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""
 

@@ -122,9 +122,8 @@ EQUIVALENTS: Final[dict[str, dict[str, str]]] = {
             'put `@broker.schedule("0 3 * * *")` or `@broker.schedule(every="5m")` '
             "above `@broker.job`"
         ),
-        "enqueue enqueue_call send_task": (
-            f"declare the function with `@broker.job`, then {_ENQUEUE}"
-        ),
+        "enqueue enqueue_call": f"declare the function with `@broker.job`, then {_ENQUEUE}",
+        "send_task": 'use `broker.jobs.named("module.function").enqueue(*args, **kwargs)`',
         "enqueue_in": _DELAYED,
         "enqueue_at": "use `job.using(at=when).enqueue(*args, **kwargs)`",
         "enqueue_many": _ENQUEUE_MANY,

@@ -6,10 +6,12 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from embedq.app.broker import all_brokers
 from embedq.app.process_reporter import ProcessReporter
 from embedq.app.roles import Node
 from embedq.app.runtime import Runtime
 from embedq.app.settings import Settings
+from embedq.broker.backend import Backend
 from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
@@ -36,6 +38,14 @@ class SandboxRuntime(Runtime):
         self._sandbox = sandbox
         self._clock = clock
         self.engines: dict[object, SandboxEngine] = {}
+
+    def job_queue(self, backend: Backend, name: str) -> str:
+        """Return the job's declared queue, or its name if the test has not imported the job."""
+        for broker in reversed(all_brokers()):
+            for spec in broker.consumers:
+                if name in (spec.jobs or ()) and broker.backend is backend:
+                    return spec.queue
+        return name
 
     def run_due_jobs(self) -> None:
         """Run the due jobs, unless the caller is a handler, which must finish first."""

@@ -1,0 +1,99 @@
+"""`NamedJob`: enqueues the calls of a job without importing its function."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Unpack
+
+import msgspec
+
+from embedq.errors import InvalidOption, InvalidPayload
+from embedq.jobs.encoding.codec import Call, CallCodec
+from embedq.jobs.encoding.values import UNTYPED
+from embedq.jobs.handle import JobHandle
+from embedq.jobs.host import JobBroker
+from embedq.jobs.job import AnyJob, EnqueueOptions, Job
+
+if TYPE_CHECKING:
+    from embedq.jobs.registry import Jobs
+
+
+class NamedJob:
+    """A job whose function only the worker needs, returned by `Jobs.named`."""
+
+    def __init__(self, broker: JobBroker, stub: AnyJob, *, has_queue: bool = False) -> None:
+        self._broker = broker
+        self.stub = stub
+        self._has_queue = has_queue
+        self.name = stub.name
+
+    def using(self, **options: Unpack[EnqueueOptions]) -> NamedJob:
+        """Return a copy that enqueues with the given options of `Job.using`."""
+        has_queue = self._has_queue or options.get("queue") is not None
+        return NamedJob(self._broker, self.stub.using(**options), has_queue=has_queue)
+
+    def enqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
+        """Store a call and return its `JobHandle` once the call is durable.
+
+        Raises:
+            InvalidPayload: An argument is not a JSON value.
+            QueueNotFound: No `queue` was given, and the job's queue is unknown.
+            InvalidOption: No `queue` was given, and the call is part of a transaction.
+        """
+        job = self.stub
+        if not self._has_queue:
+            job = self._with_queue(self._broker.holder.transaction_for(job.transaction))
+        return self._untyped(job.enqueue(*args, **kwargs))
+
+    async def aenqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
+        """Async variant of `enqueue`."""
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        job = self.stub
+        if not self._has_queue:
+            transaction = await self._broker.holder.atransaction_for(job.transaction)
+            job = await asyncio.to_thread(self._with_queue, transaction)
+        return self._untyped(await job.aenqueue(*args, **kwargs))
+
+    def _with_queue(self, transaction: object) -> AnyJob:
+        """Look up the queue. It is not cached, because a deployment can move the job."""
+        if transaction is not None:
+            raise InvalidOption(
+                f"job {self.name!r} needs queue= in a transaction, because a call in a "
+                "transaction does not read the broker's database",
+                hint=f"pass the job's queue: broker.jobs.named({self.name!r}, queue=...)",
+                argument="transaction",
+            )
+        queue = self._broker.holder.runtime.job_queue(self._broker.backend, self.name)
+        return self.stub.using(queue=queue)
+
+    def _untyped(self, handle: JobHandle[Any]) -> JobHandle[Any]:
+        """Return a handle whose result is plain JSON, even if this broker declares the job."""
+        return JobHandle(self._broker, handle.id, lambda _: UNTYPED, duplicate=handle.duplicate)
+
+    def __repr__(self) -> str:
+        return f"<NamedJob {self.name!r}>"
+
+
+def stub_job(producer: Jobs, name: str) -> AnyJob:
+    """Return an undeclared job that accepts any JSON arguments."""
+    job: AnyJob = Job(producer, lambda *_args, **_kwargs: None, {"name": name})
+    job.codec = _JsonCallCodec(name, job.function, None)
+    return job
+
+
+class _JsonCallCodec(CallCodec):
+    """Encodes arguments as plain JSON, which the worker decodes by its annotations."""
+
+    def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+        positional = [self._argument(number, value) for number, value in enumerate(args, 1)]
+        named = {key: self._argument(key, value) for key, value in kwargs.items()}
+        return msgspec.json.encode(Call(self._name, positional, named, typed=True))
+
+    def _argument(self, key: int | str, value: object) -> msgspec.Raw:
+        what = f"argument {key!r} of job {self._name!r}"
+        try:
+            return msgspec.Raw(UNTYPED.encode(UNTYPED.normalize(value), what))
+        except InvalidPayload as error:
+            error.hint = "pass JSON values, such as a dict for a model or an ISO string for a date"
+            raise
