@@ -2,8 +2,10 @@
 
 import io
 import os
+import shlex
 import shutil
 import sqlite3
+import subprocess
 import sys
 import sysconfig
 import threading
@@ -69,12 +71,26 @@ class Results:
             return self._database.execute("SELECT * FROM result").fetchall()
 
 
+def dead_show_command(letter: DeadLetter) -> str:
+    """Return the command that shows a dead letter. It needs no activated virtual environment."""
+    words = [sys.executable, "-m", "embedq", "--db", str(FOLDER / "queue.db")]
+    words += ["dead", "show", "files", str(letter.number)]
+    if sys.platform == "win32":
+        return subprocess.list2cmdline(words)
+    return shlex.join(words)
+
+
 def summary(results: Results, files: list[str], letters: list[DeadLetter]) -> int:
     """Print the results. Return 1 unless every file was either counted or dead-lettered."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # errors quote text in any language
     counted = {row[0]: row for row in results.rows()}
     dead = {letter.body.decode(): letter for letter in letters}
+    for name, letter in sorted(dead.items()):
+        short_name = Path(*Path(name).parts[-2:])
+        print(f"dead after {len(letter.attempts)} attempts: {short_name}")
+        if error := letter.attempts[-1].error:
+            print(f"    {error.type}: {error.message}")
     lost = len(set(files) - counted.keys() - dead.keys())
     both = len(counted.keys() & dead.keys())
     print(f"{len(files):,} files: {len(counted):,} counted, {len(dead):,} dead letters", end="")
@@ -82,13 +98,8 @@ def summary(results: Results, files: list[str], letters: list[DeadLetter]) -> in
     print(f"{sum(row[1] for row in counted.values()):,} functions and classes")
     if again := len([row for row in counted.values() if row[2] > 1]):
         print(f"{again:,} files were interrupted by the crash, redelivered and counted once")
-    error = None
-    for name, letter in sorted(dead.items()):
-        short_name = Path(*Path(name).parts[-2:])
-        print(f"dead after {len(letter.attempts)} attempts: {short_name}")
-        if error := letter.attempts[-1].error:
-            print(f"    {error.type}: {error.message}")
-    if error:
-        print(f"traceback of the last dead letter:\n{error.traceback}", end="")
+    if letters:
+        print(f"to see the attempts and tracebacks of a dead letter, run this in {Path.cwd()}:")
+        print(f"    {dead_show_command(letters[0])}")
     (FOLDER / "finished").touch()
     return int(bool(lost or both))

@@ -1,6 +1,7 @@
 """The demo loses nothing when it is killed, and detects a lost message."""
 
 import re
+import shlex
 import signal
 import sqlite3
 import subprocess
@@ -16,7 +17,7 @@ from tests.app.harness import LONG
 from tests.docs import transcript
 from tests.docs.markdown import ROOT
 from tests.polling import wait_until
-from tests.processes import lines_until
+from tests.processes import lines_until, run
 
 EXAMPLES = ROOT / "examples"
 pytestmark = pytest.mark.reliability
@@ -60,6 +61,12 @@ def test_default_input_has_two_dead_letters_on_every_python(tmp_path: Path) -> N
     assert f"{modules} counted, 2 dead letters, 0 lost, 0 counted and dead" in printed
     assert "redelivered and counted once" in printed
     assert printed.count("    SyntaxError: ") == 2
+
+    # The output has no traceback. Its last line is the command that shows one.
+    assert "in count_definitions" not in printed
+    command = shlex.split(printed.splitlines()[-1])
+    shown = run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "in count_definitions" in shown.stdout
 
 
 def test_planted_fault_deleting_a_message_is_reported_as_lost(tmp_path: Path) -> None:
