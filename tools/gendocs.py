@@ -102,17 +102,18 @@ def render_lifecycle() -> str:
     states = comments_of(lifecycle, "State")
     outcomes = comments_of(lifecycle, "Outcome")
     reasons = comments_of(lifecycle, "Reason")
-    rows = [
-        (
+    # Transitions that differ only in their source share a row.
+    sources: dict[tuple[str, ...], list[str]] = {}
+    for row in lifecycle.TRANSITIONS:
+        cells = (
             f"`{row.event}`",
-            _state(row.source),
             _state(row.target),
             "yes" if row.counts_attempt else "no",
             _ABSENT if row.outcome is None else f"{row.outcome.value} {row.outcome.name.lower()}",
             row.note,
         )
-        for row in lifecycle.TRANSITIONS
-    ]
+        sources.setdefault(cells, []).append(_state(row.source))
+    rows = [(event, ", ".join(names), *rest) for (event, *rest), names in sources.items()]
     return _page(
         "Message lifecycle",
         "embedq/lifecycle.py",
@@ -152,16 +153,9 @@ def render_errors() -> str:
     """Render errors.md."""
     tree = tree_of(errors.EmbedqError)
     drawing = "\n".join(f"{'    ' * depth}{kind.__name__}" for depth, kind in tree)
-    rows = [
-        (
-            f"`{kind.__name__}`",
-            f"`{kind.code}`",
-            "yes" if kind.retryable else "no",
-            _first_line(kind),
-        )
-        for _, kind in tree
-        if issubclass(kind, errors.EmbedqError)
-    ]
+    kinds = [kind for _, kind in tree if issubclass(kind, errors.EmbedqError)]
+    rows = [(f"`{kind.__name__}`", f"`{kind.code}`", _first_line(kind)) for kind in kinds]
+    retryable = ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.retryable)
     outcomes = [
         (f"`{kind.__name__}`", _first_line(kind)) for _, kind in tree_of(decisions.DeliveryOutcome)
     ]
@@ -169,9 +163,10 @@ def render_errors() -> str:
         "Errors",
         "embedq/errors.py",
         "Every embedq error is an `EmbedqError` with a stable `code`, a `hint` that says what"
-        " to do, and machine-readable `details`. A *retryable* call may succeed later.",
+        " to do, and machine-readable `details`.",
+        f"These errors are *retryable*, so the call may succeed later: {retryable}.",
         f"```text\n{drawing}\n```",
-        _table(("error", "code", "retryable", "description"), rows),
+        _table(("error", "code", "description"), rows),
         "## Handler outcomes",
         _table(("exception", "meaning"), outcomes),
     )
