@@ -18,8 +18,8 @@ from tests.spark.handlers import declare, in_new_thread
 
 
 def documented():
-    page = (ROOT / "docs/reference/spark.md").read_text("utf-8")
-    section = page.partition("### Wrapped functions")[2].partition("\n#")[0]
+    page = (ROOT / "docs/internals/platforms.md").read_text("utf-8")
+    section = page.partition("## Wrapped functions")[2].partition("\n#")[0]
     rows = re.findall(r"(?m)^\| `(\S+)` \| (.+?) \|", section)
     return {(module, name) for module, names in rows for name in re.findall("`(.+?)`", names)}
 
