@@ -15,6 +15,11 @@ home = Path(tempfile.mkdtemp())
 broker = Broker(home / "jobs.db")
 
 
+def start_spark() -> SparkSession:
+    """Return the session. This is called again if the JVM dies."""
+    return session("nightly")
+
+
 def extract(spark: SparkSession, day: str) -> str:
     """Replace a day's orders. A dynamic overwrite keeps the old rows if it is interrupted."""
     print("extracting")
@@ -35,7 +40,7 @@ def summarize(spark: SparkSession, path: str) -> dict[int, int]:
 
 @broker.schedule("0 3 * * *", tz="Europe/Paris", overlap="skip", name="nightly")
 @broker.job(
-    spark=lambda: session("nightly"),
+    spark=start_spark,
     spark_session="isolated",
     timeout="4h",
     retry=RetryPolicy(base="100ms"),
