@@ -1,11 +1,13 @@
-"""The cost of a host's start for each job does not grow with the number of jobs."""
+"""The cost of a start for each job does not grow with the number of jobs."""
 
 import sys
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
 from embedq import Broker, RetryPolicy
+from tests.ipc.replacing import host
 
 
 def calls_per_job(path, count):
@@ -33,9 +35,15 @@ def calls_per_job(path, count):
 
 
 @pytest.mark.slow
-def test_function_calls_per_job_do_not_grow(tmp_path):
-    calls_per_job(tmp_path / "imports.db", 2)
-    few, many = (calls_per_job(tmp_path / f"{count}.db", count) for count in (5, 50))
+@pytest.mark.parametrize("other_process", [host, nullcontext], ids=["client", "host"])
+def test_function_calls_per_job_do_not_grow(tmp_path, other_process):
+    def measure(count):
+        path = tmp_path / f"{count}.db"
+        with other_process(path):
+            return calls_per_job(path, count)
+
+    measure(2)  # imports modules
+    few, many = measure(5), measure(50)
     assert many.total() <= 1.3 * few.total()
     # A function that runs for each pair of a job and a queue gains 45 calls per job.
     assert [name for name, gain in (many - few).items() if gain > 20] == []

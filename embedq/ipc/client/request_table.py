@@ -60,12 +60,13 @@ class PendingRequest:
 class RequestTable:
     """A session's in-flight requests and unsent frames. Guarded by the connection's lock."""
 
-    __slots__ = ("_last", "_pending", "_resend_up_to", "abandoned", "direct", "outbox")
+    __slots__ = ("_last", "_pending", "_resend_up_to", "_seen", "abandoned", "direct", "outbox")
 
     def __init__(self) -> None:
         self._pending: dict[int, PendingRequest] = {}
         self._last = 0
         self._resend_up_to = 0
+        self._seen = 0  # the latest watermark, which never decreases
         self.outbox: deque[Request] = deque()
         #: The requests that failed in this process after they were sent, and that the host may
         #: still be running. The value is the group ID of a claim, and otherwise None.
@@ -88,12 +89,14 @@ class RequestTable:
         Read this before calling `next_number`, or it will cover the new request.
         """
         highest = (self.direct or self._last + 1) - 1
-        for n, pending in self._pending.items():
+        while self._seen < highest:
+            pending = self._pending.get(self._seen + 1)
             # A long poll can wait for days. Counting it would make the host store the result of
             # every later request with each commit.
-            if not _may_wait(pending):
-                return min(n - 1, highest)
-        return highest
+            if pending is not None and not _may_wait(pending):
+                break
+            self._seen += 1
+        return self._seen
 
     @property
     def is_idle(self) -> bool:
