@@ -109,7 +109,10 @@ class FailureHandlers:
         Only a new declaration overwrites a row: a newer worker may have changed the others.
         """
         declared, host = self._declared(), (backend, backend.handshakes)
-        if new := [each for each in declared if each not in self._stored]:
+        new = []
+        if declared != self._stored:  # the search is quadratic, and this runs every second
+            new = [each for each in declared if each not in self._stored]
+        if new:
             backend.admin.job_save_failure_handlers(new, [] if is_worker else None)
         if host != self._host and len(new) < len(declared):
             backend.admin.job_save_failure_handlers(declared, None)
@@ -137,16 +140,16 @@ class FailureHandlers:
         self._stored, self._host = declared, host
 
     def _declared(self) -> list[FailureHandler]:
+        """Return the handlers for every name under which the calls of a job can be stored."""
+        further: dict[str, list[str]] = {}
+        for each in list(self._jobs.values()):
+            if each.inherits_from is not None:
+                further.setdefault(each.inherits_from, []).append(each.name)
         return [
             _declaration(name, self._jobs[handler])
             for job, handler in list(self._pairs)
-            for name in self._names(job)
+            for name in dict.fromkeys([job, *further.get(job, ()), *self._script_names(job)])
         ]
-
-    def _names(self, job: str) -> list[str]:
-        """Return all names under which the calls of a job can be stored."""
-        further = [each.name for each in list(self._jobs.values()) if each.inherits_from == job]
-        return list(dict.fromkeys([job, *further, *self._script_names(job)]))
 
 
 def _declaration(job: str, handler: AnyJob) -> FailureHandler:
