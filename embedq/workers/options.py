@@ -244,7 +244,7 @@ def spark_harness(
             raise _invalid("spark_session", mode, "used with spark=", "add a session factory")
         return None
     if not callable(factory) or isinstance(factory, type):
-        hint = "write spark=lambda: embedq.spark.session('jobs')"
+        hint = "pass a named function that returns embedq.spark.session('jobs')"
         raise invalid_value("spark", factory, "a function that returns a session", hint)
     if pool == "process":
         raise InvalidOption(
