@@ -20,7 +20,8 @@ from embedq.jobs.step_errors.substitutions import UNDEFINED
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.replay import Replay
 from embedq.jobs.workflows.turns import Key, Turns
-from embedq.storage.read.journal import TIMERS, WARNING, Cause, StepError, StoredJournal
+from embedq.storage import job_state_keys
+from embedq.storage.read.journal import Cause, StepError, StoredJournal
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
 
@@ -32,13 +33,6 @@ _WARNINGS_MAX: Final = 20
 #: The errors and their bytes in one commit.
 _BATCH_ERRORS: Final = 100
 _BATCH_BYTES: Final = 4 << 20
-#: The prefix of the keys in `WorkflowState.attempts` that name a signal which the job has decoded.
-#: The name of a section cannot contain this character.
-_DECODED: Final = "\x1f"
-#: The note that a run's timers have expired in another order than in a replay.
-_REORDERED: Final = f"{TIMERS}reordered"
-#: The prefix of the notes that name a step whose error is not stored, but precedes another step.
-_CAUGHT: Final = f"{TIMERS}caught "
 
 
 class Failure(NamedTuple):
@@ -95,9 +89,9 @@ class Journal:
         self._saved_attempts = dict(self._attempts)
         self.has_unsaved_notes = any(self.state.warnings.values())
         #: Whether an earlier run has left the order of its timers for a replay to report.
-        self.has_reordered_timers = bool(self._notes.get(_REORDERED))
+        self.has_reordered_timers = bool(self._notes.get(job_state_keys.REORDERED_TIMERS))
         #: The steps after whose errors an interrupted run has started other steps.
-        self._caught = {key for key in self._notes if key.startswith(_CAUGHT)}
+        self._caught = {key for key in self._notes if key.startswith(job_state_keys.CAUGHT_PREFIX)}
         self._saving = new_lock()
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
@@ -199,36 +193,36 @@ class Journal:
 
     def has_decoded(self, signal: str) -> bool:
         """Return whether a run of the job has received a valid value from `wait_for`."""
-        return _DECODED + signal in self._attempts
+        return job_state_keys.decoded(signal) in self._attempts
 
     def save_decoded(self, signal: str) -> None:
         """Store that the value of a signal matches the type which the job expects."""
         if not self.has_decoded(signal):
-            self._attempts[_DECODED + signal] = self._delivery.attempt
+            self._attempts[job_state_keys.decoded(signal)] = self._delivery.attempt
             self.save_observations(with_attempts=True)
 
     def warn(self, text: str, *, is_about_suspension: bool = False) -> None:
         """Log a warning, and have the job's status show it."""
         _log.warning("job %s: %s", self._delivery.id, text)
-        self._note(WARNING + text, int(is_about_suspension))
-        for key in [each for each in list(self._notes) if each.startswith(WARNING)][
-            :-_WARNINGS_MAX
-        ]:
+        self._note(job_state_keys.warning(text), int(is_about_suspension))
+        for key in _keys_with_prefix(self._notes, job_state_keys.WARNING_PREFIX)[:-_WARNINGS_MAX]:
             self._notes.pop(key, None)
 
     def timers(self, key: Key) -> int:
         """Return how many timers expired before the job received an outcome in an earlier run."""
-        return self._notes.get(f"{TIMERS}{key[1]} {key[0]}", 0) if self._notes else 0
+        if not self._notes:
+            return 0
+        return self._notes.get(job_state_keys.timers(*key), 0)
 
     def note_timers(self, key: Key, count: int) -> None:
         """Record how many timers have expired during a step or wait."""
         if count > self.timers(key):
-            self._note(f"{TIMERS}{key[1]} {key[0]}", count)
+            self._note(job_state_keys.timers(*key), count)
 
     def note_reordered_timers(self, *, is_reported: bool) -> None:
         """Record whether a later run must report the order of this run's timers."""
-        if self._notes.get(_REORDERED, 0) != (value := int(not is_reported)):
-            self._note(_REORDERED, value)
+        if self._notes.get(job_state_keys.REORDERED_TIMERS, 0) != (value := int(not is_reported)):
+            self._note(job_state_keys.REORDERED_TIMERS, value)
 
     def _note(self, key: str, value: int) -> None:
         self._notes[key], self.has_unsaved_notes = value, True
@@ -292,7 +286,7 @@ class Journal:
 
     def note_new_call(self, name: str) -> None:
         """Warn if a step runs again after a crash, and record the errors that precede it."""
-        if self._caught and (key := _CAUGHT + name) in self._caught:
+        if self._caught and (key := job_state_keys.caught(name)) in self._caught:
             self._caught.discard(key)
             self._notes.pop(key, None)
             self.warn(
@@ -301,12 +295,13 @@ class Journal:
                 "step.using(retry=...), and put a timeout inside the step instead of around it"
             )
         for error, outer in self.unsaved[:_WARNINGS_MAX]:
-            if not outer and error.name != name and _CAUGHT + error.name not in self._notes:
-                self._note(_CAUGHT + error.name, 1)
+            key = job_state_keys.caught(error.name)
+            if not outer and error.name != name and key not in self._notes:
+                self._note(key, 1)
 
     def forget_caught(self) -> None:
         """Remove the notes of `note_new_call`, because their errors are stored or reported."""
-        for key in [key for key in list(self._notes) if key.startswith(_CAUGHT)]:
+        for key in _keys_with_prefix(self._notes, job_state_keys.CAUGHT_PREFIX):
             if key not in self._caught:  # this run has not reached that step
                 self._notes.pop(key, None)
                 self.has_unsaved_notes = True
@@ -420,7 +415,7 @@ class Journal:
         waits = list({each.name: None for each in failures if not each.number})
         if retried:  # the retry continues from the section of the first of these steps
             kept = self.sections[: min(each.sections for each in retried) - 1]
-            kept += [key for key in self._attempts.copy() if key.startswith(_DECODED)]
+            kept += _keys_with_prefix(self._attempts, job_state_keys.DECODED_PREFIX)
             self._attempts = {key: self._attempts[key] for key in kept if key in self._attempts}
             self.save_observations(with_attempts=True)
         repeated = [(each.name, each.number) for each in retried]
@@ -430,12 +425,19 @@ class Journal:
         return max((self.reopened.get(each.name, 0) + 1 for each in retried), default=0)
 
 
+def _keys_with_prefix(records: dict[str, int], prefix: str) -> list[str]:
+    # Iterate over a copy, because another thread of the job can add a key.
+    return [key for key in records.copy() if key.startswith(prefix)]
+
+
 def _split_notes(stored: dict[str, int]) -> tuple[dict[str, int], dict[str, int]]:
     """Return the stored attempts, and the *notes*: the numbers of timers, and the warnings."""
-    attempts = {key: n for key, n in stored.items() if not key.startswith((TIMERS, WARNING))}
-    notes = {key: n for key, n in stored.items() if key.startswith(TIMERS)}
+    prefixes = (job_state_keys.NOTE_PREFIX, job_state_keys.WARNING_PREFIX)
+    attempts = {key: n for key, n in stored.items() if not key.startswith(prefixes)}
+    notes = {key: n for key, n in stored.items() if key.startswith(job_state_keys.NOTE_PREFIX)}
     # The suspension that a warning is about has ended.
-    return attempts, notes | {key: 0 for key in stored if key.startswith(WARNING)}
+    warnings = {key: 0 for key in stored if key.startswith(job_state_keys.WARNING_PREFIX)}
+    return attempts, notes | warnings
 
 
 def related_errors(error: BaseException, *, context: bool = False) -> Iterator[BaseException]:

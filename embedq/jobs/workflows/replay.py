@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from embedq.broker.delivery import Delivery
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.workflows.turns import Turns
+from embedq.storage import job_state_keys
 from embedq.storage.read.journal import StepError, StoredJournal, WorkflowState
-
-#: The key in `WorkflowState.attempts` for the latest suspension since a redrive changed the seq.
-_SUSPENSION: Final = "\x1e{seq}"
 
 
 class Replay:
@@ -49,7 +47,7 @@ def is_resumption(delivery: Delivery[Any], state: WorkflowState) -> bool:
 
 def _resumed_attempt(delivery: Delivery[Any], state: WorkflowState) -> int | None:
     # Without a redrive, only a resumption has both a journal and the attempt number 1.
-    return state.attempts.get(_SUSPENSION.format(seq=delivery.seq), None if state.origin else 1)
+    return state.attempts.get(job_state_keys.suspension(delivery.seq), None if state.origin else 1)
 
 
 def save_suspension(delivery: Delivery[Any], state: WorkflowState, *, has_backoff: bool) -> None:
@@ -57,5 +55,5 @@ def save_suspension(delivery: Delivery[Any], state: WorkflowState, *, has_backof
     attempt, admin = delivery.attempt if has_backoff else 1, delivery.backend.admin
     if attempt != _resumed_attempt(delivery, state):
         attempts = call_store(delivery, admin.job_journal, delivery.seq).state.attempts
-        attempts = attempts | {_SUSPENSION.format(seq=delivery.seq): attempt}
+        attempts = attempts | {job_state_keys.suspension(delivery.seq): attempt}
         write_fenced(delivery, admin.job_save_observations, [], attempts)

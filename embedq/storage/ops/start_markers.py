@@ -1,9 +1,10 @@
-"""Operations on the start marker of a job with `at_most_once`. See `journal.START_MARKER`."""
+"""Operations on the start marker of a job with `at_most_once`."""
 
 from __future__ import annotations
 
 import msgspec
 
+from embedq.storage import job_state_keys
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import journal
 from embedq.storage.workflow_tracker import set_state
@@ -21,7 +22,7 @@ class SaveStartMarker(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         notes = journal.get_state(tx.connection, self.seq).attempts
-        owner = notes.setdefault(journal.START_MARKER.format(seq=self.seq), self.run_id)
+        owner = notes.setdefault(job_state_keys.start_marker(self.seq), self.run_id)
         self.may_start = owner == self.run_id
         set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(notes))
 
@@ -34,6 +35,6 @@ class DeleteStartMarker(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         notes = journal.get_state(tx.connection, self.seq).attempts
-        owner = notes.pop(journal.START_MARKER.format(seq=self.seq), None)
+        owner = notes.pop(job_state_keys.start_marker(self.seq), None)
         if self.run_id in {None, owner}:
             set_state(tx.connection, self.seq, "attempts", msgspec.json.encode(notes))

@@ -1,0 +1,46 @@
+"""The keys of the JSON object in `job_state.attempts`. They are part of the storage format.
+
+The prefixes are control characters, which the name of a step or wait cannot contain. A key
+without a prefix is such a name. `docs/internals/storage.md` describes the values.
+"""
+
+from typing import Final
+
+#: A run preserves the keys with this prefix, including those that its release does not know.
+NOTE_PREFIX: Final = "\x1c"
+WARNING_PREFIX: Final = "\x1d"
+_SUSPENSION_PREFIX: Final = "\x1e"
+DECODED_PREFIX: Final = "\x1f"
+CAUGHT_PREFIX: Final = f"{NOTE_PREFIX}caught "
+#: The key which records that a run's timers have expired in another order than in a replay.
+REORDERED_TIMERS: Final = f"{NOTE_PREFIX}reordered"
+
+
+def timers(name: str, number: int) -> str:
+    """Return the key for the number of timers that expired before an outcome."""
+    return f"{NOTE_PREFIX}{number} {name}"
+
+
+def caught(step: str) -> str:
+    """Return the key for a step whose error is not stored, but precedes another step."""
+    return CAUGHT_PREFIX + step
+
+
+def start_marker(seq: int) -> str:
+    """Return the key for the id of the run that has started a job with `at_most_once`."""
+    return f"{NOTE_PREFIX}started {seq}"
+
+
+def warning(text: str) -> str:
+    """Return the key for a warning that the job's status shows."""
+    return WARNING_PREFIX + text
+
+
+def suspension(seq: int) -> str:
+    """Return the key for the attempt in which a suspended job resumes."""
+    return f"{_SUSPENSION_PREFIX}{seq}"
+
+
+def decoded(signal: str) -> str:
+    """Return the key for the attempt that has accepted the value of a signal."""
+    return DECODED_PREFIX + signal
