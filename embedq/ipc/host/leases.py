@@ -66,7 +66,7 @@ def deliver(
     group_attempts = leases[0].group.max_attempts
     for lease in leases:
         message = lease.message
-        size += len(message.body) + len(message.headers or b"") + _ENVELOPE
+        size += _estimated_size(lease)
         if wire_leases and size > limit:
             engine.stop_auto_renew(lease)  # so that it expires if the release fails
             undelivered.append(lease)
@@ -107,11 +107,15 @@ def deliver(
     return wire_leases, size, undelivered
 
 
+def _estimated_size(lease: Lease) -> int:
+    message = lease.message
+    return len(message.body) + len(message.headers or b"") + _ENVELOPE
+
+
 def _withhold(engine: Engine, leases: Sequence[Lease]) -> int:
     """Stop renewing leases that the client cannot receive, and return their estimated size."""
     size = 0
     for lease in leases:
-        message = lease.message
-        size += len(message.body) + len(message.headers or b"") + _ENVELOPE
+        size += _estimated_size(lease)
         engine.stop_auto_renew(lease)  # so that it expires if the release fails
     return size
