@@ -38,7 +38,11 @@ MIXED: tuple[list[str], ...] = ([], [DATABASE_ONLY, PREFETCH], [PREFETCH], [DATA
 
 def plan(options: argparse.Namespace) -> list[list[str]]:
     """Return the steps of each cluster. Raises ValueError if a fault does not fit the route."""
-    chosen = [DATABASE_ONLY] * options.database_only + [PREFETCH] * options.prefetch
+    chosen = []
+    if options.database_only:
+        chosen.append(DATABASE_ONLY)
+    if options.prefetch:
+        chosen.append(PREFETCH)
     if options.mixed and chosen:
         raise ValueError(f"--mixed sets the mode of each cluster; remove --{chosen[0]}")
     rng, shares = random.Random(options.seed), []

@@ -450,11 +450,13 @@ class _Check:
         if clean:
             found += [(n, f"queue {name!r}", first) for name, n, first in execute(_BEYOND_LAST)]
         for count, where, first in found:
-            state = "is stranded: it is" if count == 1 else "are stranded: they are"
+            if count == 1:
+                stranded = f"1 message in {where} is stranded: it is"
+            else:
+                stranded = f"{count} messages in {where} are stranded: they are"
             self._report(
                 Severity.DAMAGE,
-                f"{count} message{'s' * (count != 1)} in {where} {state} stored but will not be "
-                f"delivered (first seq: {first})",
+                f"{stranded} stored but will not be delivered (first seq: {first})",
                 "two hosts may have written to this file; stop the host and run "
                 "`embedq salvage SOURCE TARGET` to recover the messages before you start it again",
             )
@@ -468,7 +470,9 @@ class _Check:
             for name, saved, count in self._connection.execute(
                 f"SELECT name, {column}, {counted} FROM queue WHERE {column} <> {counted}"
             ):
-                rows = f"{count} row{'s' * (count != 1)}"
+                rows = f"{count} rows"
+                if count == 1:
+                    rows = "1 row"
                 text = f"queue {name!r} has {rows} in {table}, but its saved count is {saved}"
                 self._report(
                     Severity.WARNING, text, "`embedq salvage SOURCE TARGET` recomputes the counts"

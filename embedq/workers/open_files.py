@@ -42,12 +42,14 @@ def fit_process_pools(
     sizes = {each: each.concurrency for each in specs if each.uses_processes}
     if not sizes:
         return {}
-    is_host = backend.local_engine is not None
-    per_worker = _PER_WORKER + _PER_SESSION * is_host
+    per_worker, for_server = _PER_WORKER, 0
+    if backend.local_engine is not None:  # this process is the host
+        per_worker += _PER_SESSION
+        for_server = _IPC_SERVER
     workers = sum(sizes.values())
     reserved = _PER_PROCESS + _PER_POOL * len(sizes) + per_worker * _unstarted_workers()
     rest = reserved + per_worker * workers + _FREE
-    needed = descriptors.count_open() + _IPC_SERVER * is_host + rest
+    needed = descriptors.count_open() + for_server + rest
     if (limit := descriptors.raise_limit(needed)) >= needed:
         return {}
     wait_until_served()  # The server gets its descriptors first, and they can be counted.

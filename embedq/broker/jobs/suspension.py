@@ -347,7 +347,9 @@ class _OpenWaitsTask(_EndRunTask):
                 if wait is None or (is_reopened and not read(repetition.has_winner, seq, wait)):
                     children += self._child_ops(op, rows, wait)
         ops: list[Op] = [AbandonWaits(seq, self._abandoned), *opened]
-        return [*ops, *[suspension] * self._suspends, *children, CheckWaits(opened)]
+        if self._suspends:
+            ops.append(suspension)
+        return [*ops, *children, CheckWaits(opened)]
 
     def _child_ops(self, opened: OpenWait, rows: _Rows, repeated: WaitRecord | None) -> list[Op]:
         engine, link = self._engine, LinkChildren(opened, [])

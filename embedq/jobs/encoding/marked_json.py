@@ -27,7 +27,10 @@ def mark(value: object, *, decimals: bool) -> object:
         return msgspec.Raw(b"\t" + msgspec.json.encode(bytes(value)))
     if decimals and isinstance(value, Decimal) and value.is_finite():
         sign, digits, exponent = value.as_tuple()
-        return msgspec.Raw(f"{'-' * sign}{''.join(map(str, digits))}E{exponent}".encode())
+        number = f"{''.join(map(str, digits))}E{exponent}"
+        if sign:
+            number = f"-{number}"
+        return msgspec.Raw(number.encode())
     if isinstance(value, dict):
         return {key: mark(item, decimals=decimals) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):

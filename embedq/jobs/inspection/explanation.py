@@ -259,7 +259,9 @@ def _wait_clause(wait: WaitRecord) -> Parts:
     text = f"the job waits for the signal {name}"
     if wait.signals is not None:
         signals = [f"the signal {short_repr(each, _NAME_CHARS)}" for each in wait.signals]
-        events = signals[:_WAITS_SHOWN] + ["another signal"] * (len(signals) > _WAITS_SHOWN)
+        events = signals[:_WAITS_SHOWN]
+        if len(signals) > _WAITS_SHOWN:
+            events.append("another signal")
         if wait.total:
             events.append("its child" if wait.total == 1 else f"one of {wait.total:,} children")
         text = f"the job waits for {' or '.join(events)} in first {name}"

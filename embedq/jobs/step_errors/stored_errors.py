@@ -242,8 +242,10 @@ class _Decoder:
                 if isinstance(each.get("class"), list) and isinstance(each.get("id"), int):
                     self._definitions[each["id"]] = each
                 for key, item in each.items():  # the keys of attributes are not those of values
-                    is_fields = key in {"attributes", "object"} and isinstance(item, dict)
-                    remaining += item.values() if is_fields else [item] * (key != "replayed")
+                    if key in {"attributes", "object"} and isinstance(item, dict):
+                        remaining += item.values()
+                    elif key != "replayed":
+                        remaining.append(item)
         return self._definitions[number]
 
     def _plain(self, stored: _Json, path: str) -> object:

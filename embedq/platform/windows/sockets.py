@@ -50,10 +50,10 @@ class _SelectPoller:
         writers = [fd for fd, events in self._events.items() if events & WRITABLE]
         seconds = None if milliseconds is None or milliseconds < 0 else milliseconds / 1000
         readers, writers, failed = select.select(readers, writers, writers, seconds)
-        return [
-            (fd, READABLE * (fd in readers) | WRITABLE * (fd in writers or fd in failed))
-            for fd in {*readers, *writers, *failed}
-        ]
+        ready = dict.fromkeys(readers, READABLE)
+        for fd in (*writers, *failed):
+            ready[fd] = ready.get(fd, 0) | WRITABLE
+        return list(ready.items())
 
 
 def new_background_loop() -> asyncio.AbstractEventLoop:

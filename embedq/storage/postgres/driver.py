@@ -157,7 +157,8 @@ def _connect_with(url: DatabaseUrl, defaults: dict[str, str]) -> psycopg.Connect
 def _server_order(options: dict[str, Any], first: tuple[str, str] | None) -> dict[str, str]:
     """Move a server to the front of the list, so that a failed one delays only one connection."""
     hosts, ports = (options.get(name, "").split(",") for name in ("host", "port"))
-    ports *= len(hosts) if len(ports) == 1 else 1
+    if len(ports) == 1:
+        ports *= len(hosts)
     if first is None or len(hosts) == 1 or len(ports) != len(hosts) or "hostaddr" in options:
         return {}
     servers = sorted(

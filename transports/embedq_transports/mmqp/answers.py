@@ -54,8 +54,12 @@ def _pieces(record: Record) -> tuple[bytes, ...]:
 
 def encode_records(records: Iterable[Record], *, begins: bool = True, ends: bool = True) -> bytes:
     """Encode a poll response, optionally without its header or terminator."""
-    pieces = chain.from_iterable(map(_pieces, records))
-    return b"".join((RECORDS * begins, *pieces, END * ends))
+    pieces = list(chain.from_iterable(map(_pieces, records)))
+    if begins:
+        pieces.insert(0, RECORDS)
+    if ends:
+        pieces.append(END)
+    return b"".join(pieces)
 
 
 def encode_error(code: Code, detail: str = "") -> bytes:

@@ -216,17 +216,16 @@ def encode_frame(frame: Frame, dialect: Dialect = LITTLE) -> bytes:
         if not 0 <= number <= limit:
             msg = f"TMQ frame {what} must be between 0 and {limit}, got {number}"
             raise LimitExceeded(msg, what=what)
-    head = bytes(
-        (
-            frame.kind | _BIT_7 * frame.first_acquirer | _BIT_6 * frame.priority,
-            min(frame.ttl, TTL_MAX)
-            | _BIT_7 * frame.response_required
-            | _BIT_6 * frame.acknowledge,
-            len(frame.message_id),
-            len(frame.source),
-            len(frame.target),
-        )
-    )
+    first, second = frame.kind, min(frame.ttl, TTL_MAX)
+    if frame.first_acquirer:
+        first |= _BIT_7
+    if frame.priority:
+        first |= _BIT_6
+    if frame.response_required:
+        second |= _BIT_7
+    if frame.acknowledge:
+        second |= _BIT_6
+    head = bytes((first, second, len(frame.message_id), len(frame.source), len(frame.target)))
     return b"".join(
         (
             head,
