@@ -15,6 +15,7 @@ from embedq.broker.host import open_engine
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask
 from embedq.broker.leases import RecoveredLease, RecoveredLeases
 from embedq.broker.state import GroupState
+from embedq.clock import VirtualClock
 from embedq.events import Notice
 from embedq.lifecycle import Outcome
 from embedq.storage.ops import SESSION_TTL_MS, OpenSession
@@ -24,7 +25,7 @@ Reopen = Callable[..., tuple[Engine, GroupState]]
 
 
 @pytest.fixture
-def reopen(tmp_path: Path) -> Iterator[Reopen]:
+def reopen(tmp_path: Path, clock: VirtualClock) -> Iterator[Reopen]:
     last: list[Engine] = []
 
     def opened(*survivors: bytes) -> tuple[Engine, GroupState]:
@@ -32,7 +33,9 @@ def reopen(tmp_path: Path) -> Iterator[Reopen]:
             engine.writer.close()
             engine.store.close(clean=False)
         last.clear()
-        engine = open_engine(tmp_path / "q.db", maintenance=False, survivors=survivors)
+        engine = open_engine(
+            tmp_path / "q.db", clock=clock, maintenance=False, survivors=survivors
+        )
         last.append(engine)
         return engine, engine.group(engine.queue("q", QueuePolicy(max_attempts=9)))
 
@@ -82,6 +85,24 @@ def test_surviving_lease_is_recovered_and_reported_once(reopen: Reopen) -> None:
     engine.release([received[1].lease])
     (again,) = engine.claim(group, 9)
     assert (again.seq, again.attempt, again.is_suspect) == (presented[1].seq, 1, False)
+
+
+@pytest.mark.parametrize("restored_by", ["claim", "reissue"])
+def test_recovered_lease_expires(reopen: Reopen, clock: VirtualClock, restored_by: str) -> None:
+    session, presented = held_by_a_client(reopen)
+    engine, group = reopen(TOKEN)
+    if restored_by == "reissue":
+        reissue(engine, session, presented)
+    engine.ack(*engine.claim(group, 9))
+    lease = group.leases[presented[0].seq]
+    clock.advance(group.queue.policy.lease_ms / 1000 - 1)
+    engine.maintenance.run_once()
+    assert lease.is_held
+    clock.advance(2)
+    engine.maintenance.run_once()
+    assert not lease.is_held
+    (again,) = engine.claim(group, 9)
+    assert (again.seq, again.attempt) == (lease.seq, 2)
 
 
 def test_late_subscriber_receives_earlier_recoveries(reopen: Reopen) -> None:

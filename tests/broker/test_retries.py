@@ -18,7 +18,7 @@ from embedq.broker.state import GroupState, Lease, Waiter
 from embedq.clock import VirtualClock
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import Draft
-from tests.broker.support import die
+from tests.broker.support import die, wait
 
 CAUSE = ErrorInfo("SIGSEGV", "the worker (process 7) crashed; details")
 GroupFactory = Callable[..., GroupState]
@@ -114,6 +114,20 @@ def test_crash_wakes_a_waiter(engine: Engine) -> None:
         return list(await waits)
 
     assert len(asyncio.run(run())) == 1
+
+
+def test_delayed_retry_wakes_a_waiter_when_it_is_due(engine: Engine, clock: VirtualClock) -> None:
+    group = group_of(engine, 1)
+    (lease,) = engine.claim(group)
+    waiter = wait(engine, group)
+    engine.settle([(lease, Nack(CAUSE, delay_s=0.5))])
+    # This step runs between full passes. A full pass visits every group and hides a lost wakeup.
+    engine.maintenance._wake_groups()
+    assert not waiter.woken
+    clock.advance(0.5)
+    engine.maintenance._wake_groups()
+    assert waiter.woken
+    assert seqs(engine, group) == [lease.seq]
 
 
 def test_a_crash_that_was_not_committed_changes_nothing(

@@ -15,6 +15,7 @@ import embedq
 from embedq import Broker, InvalidOption, Retry, RetryPolicy, StaleLease, UnsupportedOption
 from embedq.broker.acks import ReleaseTask
 from embedq.broker.dispositions import NOT_REPEATED
+from embedq.broker.jobs.suspension import Opening, WaitRequest
 from embedq.jobs import at_most_once
 from embedq.lifecycle import Outcome
 from embedq.storage.read import journal
@@ -199,6 +200,21 @@ def test_run_withdraws_only_its_own_marker(idle):
     for run_id, is_withdrawn in [(2, False), (1, True)]:
         idle.backend.admin.job_withdraw_start("once", delivery.seq, delivery.lease.counter, run_id)
         assert record_start(delivery, 3) is is_withdrawn
+
+
+def test_wait_deletes_the_marker_only_if_it_suspends_the_run(idle):
+    once(idle)(lambda: None).enqueue()
+    delivery = idle.queue("once").get(0)
+    record_start(delivery)
+    backend, lease = idle.backend, delivery.lease
+    waits = [Opening(WaitRequest("pause", "sleep", timeout_ms=3_600_000))]
+
+    backend.admin.job_open_waits("once", lease.seq, lease.counter, waits, [], suspends=False)
+    assert backend.reader.read(journal.has_start_marker, lease.seq)
+    assert not record_start(delivery, run_id=2)
+
+    backend.admin.job_open_waits("once", lease.seq, lease.counter, waits, [], suspends=True)
+    assert not backend.reader.read(journal.has_start_marker, lease.seq)
 
 
 def test_marker_does_not_apply_to_another_group(app, box):
