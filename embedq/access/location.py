@@ -46,7 +46,10 @@ class Location(NamedTuple):
         if not self.is_postgres:
             return PurePath(self.path).name
         schema = parse_url(self.path).schema
-        return without_credentials(self.path) + f"?schema={schema}" * (schema != DEFAULT_SCHEMA)
+        name = without_credentials(self.path)
+        if schema != DEFAULT_SCHEMA:
+            name += f"?schema={schema}"
+        return name
 
     @property
     def full_name(self) -> str:

@@ -58,7 +58,9 @@ def job_blockers(host: Backend, record: JobRecord) -> Blockers | None:
     if host.supports(Feature.JOB_INSPECTION):
         return host.admin.job_blockers(record.seq)
     stats = host.admin.queue_stats(record.queue)
-    reasons = record_blockers(record, host.now_ms()) + [Blocker("paused")] * stats.paused
+    reasons = record_blockers(record, host.now_ms())
+    if stats.paused:
+        reasons.append(Blocker("paused"))
     group = stats.group(JOB_GROUP)
     return Blockers(reasons) if group is None else Blockers(reasons, group.leased, group.waiters)
 

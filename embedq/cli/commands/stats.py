@@ -138,9 +138,14 @@ def queues(common: GlobalOptions) -> None:
 
 def _status(queue: QueueCount, group: str | None = None) -> str:
     """Return the status of a queue, or of one of its groups."""
-    failing = any(each.failing for each in queue.groups if group in {None, each.name})
-    stranded = f"{number(queue.stranded)} stranded" if queue.stranded else ""
-    return ", ".join(filter(None, ["paused" * queue.paused, "failing" * failing, stranded]))
+    parts = []
+    if queue.paused:
+        parts.append("paused")
+    if any(each.failing for each in queue.groups if group in {None, each.name}):
+        parts.append("failing")
+    if queue.stranded:
+        parts.append(f"{number(queue.stranded)} stranded")
+    return ", ".join(parts)
 
 
 @click.command()

@@ -63,7 +63,7 @@ def _lines(worker: WorkerInfo) -> Iterator[str]:
             f"cannot start: {each.error}"
         )
     rows = [_row(job, " (stuck)") for job in worker.stuck_jobs]
-    rows += [_row(job, " (cancelled)" * job.cancelled) for job in worker.jobs or ()]
+    rows += [_row(job, " (cancelled)" if job.cancelled else "") for job in worker.jobs or ()]
     if rows:
         yield from (
             f"  {line}" for line in table(_JOB_COLUMNS, rows, "ATTEMPT RUNNING").split("\n")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 from zlib import crc32
 
 import msgspec
@@ -14,6 +14,12 @@ from embedq.storage.database import Connection
 from embedq.storage.dialect import joined, joined_blobs, json_list, least
 from embedq.storage.read import workflows
 from embedq.storage.read.workflows import WaitRecord
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.storage import job_state_keys
+else:
+    job_state_keys = lazy_module("embedq.storage.job_state_keys", globals())
 
 #: A "caught" error was followed by a wait, and is "discarded" if it then fails an attempt. The
 #: other states belong to steps with a retry policy.
@@ -23,14 +29,6 @@ CleanupState = Literal["requested", "raised", "continuation", "finished"]
 
 #: A turn, and the name and number of a step's error. The number of a result or a wait is 0.
 Turn = tuple[int, str, int]
-
-#: The prefixes of the keys in `WorkflowState.attempts` that hold a warning, and a number of
-#: expired timers. No name can contain them.
-WARNING: Final = "\x1d"
-TIMERS: Final = "\x1c"
-#: The key that holds the id of the run that has started a job with `at_most_once`. A run preserves
-#: the keys with this prefix. A redrive changes the seq, which invalidates the marker.
-START_MARKER: Final = TIMERS + "started {seq}"
 
 #: A journal includes small values, up to a total for steps and for waits. Others are read singly.
 _VALUE_BYTES: Final = 16 << 10
@@ -87,14 +85,15 @@ class WorkflowState(msgspec.Struct, frozen=True):
     cleanup: CleanupState | None = None
     cause: Cause | None = None
     #: The values of `current_job().attempt` that the job has read, by the preceding wait.
-    #: `Journal.save_decoded` adds the attempts that have accepted the value of a signal.
+    #: The other records have the keys of `job_state_keys`.
     attempts: dict[str, int] = {}
 
     @property
     def warnings(self) -> dict[str, bool]:
         """The warnings of the job's runs, and whether each is about its latest suspension."""
-        found = (item for item in self.attempts.items() if item[0].startswith(WARNING))
-        return {key.removeprefix(WARNING): bool(value) for key, value in found}
+        prefix = job_state_keys.WARNING_PREFIX
+        found = (item for item in self.attempts.items() if item[0].startswith(prefix))
+        return {key.removeprefix(prefix): bool(value) for key, value in found}
 
 
 class StoredOrder(msgspec.Struct, frozen=True):
@@ -153,7 +152,7 @@ def get_state(db: Connection, seq: int) -> WorkflowState:
 
 def has_start_marker(db: Connection, seq: int) -> bool:
     """Return whether a job with `at_most_once` has started since its last suspension."""
-    return START_MARKER.format(seq=seq) in get_state(db, seq).attempts
+    return job_state_keys.start_marker(seq) in get_state(db, seq).attempts
 
 
 def has_entries(db: Connection, seq: int) -> bool:
