@@ -41,6 +41,8 @@ DEAD_LETTER_BATCH: Final = 100
 _BATCH_BYTES: Final = 4 << 20
 _PAGE_SIZE: Final = 200
 _EVENT_ERROR_CHARS: Final = 200
+#: Keeps a time within the 64 bits of the IPC format.
+_MAX_AGE_MS: Final = 1 << 62
 T = TypeVar("T")
 Since = str | float | timedelta | datetime
 _REMOVED_GROUP = re.compile(r"\(removed group ([0-9]{1,15})\)")
@@ -92,6 +94,9 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
     reopen: tuple[str, ...] = ()
     #: The finished steps that a redrive repeats in each job. Requires `Feature.REPEATED_STEPS`.
     repeat: tuple[str, ...] = ()
+    #: Dead-lettered before this time. Hosts before 0.9.0 ignore this field, so callers must use
+    #: `Admin.redrive_until` and `purge_dead_until`, which those hosts refuse.
+    until_ms: int | None = None
 
     def validate(self) -> None:
         """Raise InvalidOption or InvalidName if a field is invalid."""
@@ -151,6 +156,7 @@ class DeadLetterFilter(msgspec.Struct, frozen=True):
         return (
             (self.reason is None or row.reason == self.reason)
             and (self.since_ms is None or row.died >= self.since_ms)
+            and (self.until_ms is None or row.died < self.until_ms)
             and (self.group is None or row.group in groups)
             and (self.error is None or _last_error_contains(row, self.error))
         )
@@ -182,16 +188,32 @@ def _last_error_contains(row: DeadRow, text: str) -> bool:
     return error is not None and (text in error.type or text in error.message)
 
 
-def _since_ms(since: Since, now_ms: int) -> int:
-    if isinstance(since, datetime):
-        if since.tzinfo is None:
+def period_ms(
+    since: Since | None, until: Since | None, now_ms: int
+) -> tuple[int | None, int | None]:
+    """Convert the bounds of a period to times in milliseconds. Raises InvalidOption."""
+    start, end = _time_ms(since, "since", now_ms), _time_ms(until, "until", now_ms)
+    if start is not None and end is not None and start > end:
+        raise InvalidOption(
+            "the period ends before it starts: since is later than until",
+            hint="swap the two times",
+            argument="since",
+        )
+    return start, end
+
+
+def _time_ms(time: Since | None, name: str, now_ms: int) -> int | None:
+    if time is None:
+        return None
+    if isinstance(time, datetime):
+        if time.tzinfo is None:
             raise InvalidOption(
-                f"since={since.isoformat()} has no time zone",
+                f"{name}={time.isoformat()} has no time zone",
                 hint='pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"',
-                argument="since",
+                argument=name,
             )
-        return round(since.timestamp() * 1000)
-    return now_ms - round(parse_duration(since, "since") * 1000)
+        return round(time.timestamp() * 1000)
+    return now_ms - round(min(parse_duration(time, name) * 1000, _MAX_AGE_MS))
 
 
 def check_limit(limit: int) -> None:
@@ -234,6 +256,7 @@ class DeadLetterReader:
         *,
         reason: str | None = None,
         since: Since | None = None,
+        until: Since | None = None,
         group: str | None = None,
         error: str | None = None,
         limit: int = 100,
@@ -244,6 +267,7 @@ class DeadLetterReader:
         Args:
             reason: Why the message was dead-lettered, such as "max_attempts" or "rejected".
             since: The earliest time of dead-lettering, as an aware datetime or an age ("2h").
+            until: Like `since`, but selects those before this time.
             group: The name of the consumer group.
             error: A substring of the last error's type or message.
             limit: The maximum number of results.
@@ -254,7 +278,7 @@ class DeadLetterReader:
         """
         check_limit(limit)
         _check_after(after)
-        selection = self._filter((), reason, since, group, error, limit)
+        selection = self._filter((), reason, since, until, group, error, limit=limit)
         rows = selection.select(self._source, self._queue, self._get_ids(), after)
         return [self._decode(row) for row in rows]
 
@@ -276,12 +300,14 @@ class DeadLetterReader:
         ids: tuple[str, ...],
         reason: str | None,
         since: Since | None,
+        until: Since | None,
         group: str | None,
         error: str | None,
+        *,
         limit: int | None,
     ) -> DeadLetterFilter:
-        since_ms = None if since is None else _since_ms(since, self._now_ms())
-        selection = DeadLetterFilter(ids, reason, since_ms, group, error, limit)
+        since_ms, until_ms = period_ms(since, until, self._now_ms())
+        selection = DeadLetterFilter(ids, reason, since_ms, group, error, limit, until_ms=until_ms)
         selection.validate()  # before an invalid value fails to serialize
         return selection
 
@@ -325,11 +351,17 @@ class _Admin(Protocol):
     def redrive(
         self, queue: str, selection: DeadLetterFilter, by: str, progress: Progress | None = None
     ) -> list[int]: ...
+    def redrive_until(
+        self, queue: str, selection: DeadLetterFilter, by: str, progress: Progress | None = None
+    ) -> list[int]: ...
     def redrive_edited(
         self, queue: str, message_id: str, group: str | None, body: bytes, by: str
     ) -> int: ...
 
     def purge_dead(
+        self, queue: str, selection: DeadLetterFilter, progress: Progress | None = None
+    ) -> int: ...
+    def purge_dead_until(
         self, queue: str, selection: DeadLetterFilter, progress: Progress | None = None
     ) -> int: ...
 
@@ -373,6 +405,7 @@ class DeadLetters(DeadLetterReader):
         *ids: str,
         reason: str | None = None,
         since: Since | None = None,
+        until: Since | None = None,
         group: str | None = None,
         error: str | None = None,
         limit: int | None = None,
@@ -396,6 +429,7 @@ class DeadLetters(DeadLetterReader):
             *ids: Message ids. If none are given, all dead letters that match are moved.
             reason: A filter; see `list`.
             since: A filter; see `list`.
+            until: A filter; see `list`.
             group: A filter; see `list`.
             error: A filter; see `list`.
             limit: The maximum number of dead letters to move.
@@ -415,13 +449,16 @@ class DeadLetters(DeadLetterReader):
             UnknownMessage: An id does not identify a dead letter. Nothing was moved.
             UniqueKeyHeld: With `strict`, a job was skipped. All others were moved.
         """
-        selection = self._filter(ids, reason, since, group, error, limit)
+        selection = self._filter(ids, reason, since, until, group, error, limit=limit)
         _check_flag(strict, "strict")
         _check_flag(report_skipped, "report_skipped")
         selection = msgspec.structs.replace(
             selection, strict=strict, report_skipped=bool(ids or report_skipped)
         )
-        seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
+        if until is None:
+            seqs = self._admin.redrive(self._queue.name, selection, by, progress=progress)
+        else:
+            seqs = self._admin.redrive_until(self._queue.name, selection, by, progress=progress)
         return [Receipt(self._get_ids(), abs(seq), seq < 0) for seq in seqs]
 
     def redrive_edited(
@@ -448,6 +485,7 @@ class DeadLetters(DeadLetterReader):
         *ids: str,
         reason: str | None = None,
         since: Since | None = None,
+        until: Since | None = None,
         group: str | None = None,
         error: str | None = None,
         limit: int | None = None,
@@ -462,8 +500,10 @@ class DeadLetters(DeadLetterReader):
             InvalidOption: An argument is invalid.
             UnknownMessage: An id does not identify a dead letter. Nothing was deleted.
         """
-        selection = self._filter(ids, reason, since, group, error, limit)
-        return self._admin.purge_dead(self._queue.name, selection, progress=progress)
+        selection = self._filter(ids, reason, since, until, group, error, limit=limit)
+        if until is None:
+            return self._admin.purge_dead(self._queue.name, selection, progress=progress)
+        return self._admin.purge_dead_until(self._queue.name, selection, progress=progress)
 
     alist = async_variant(DeadLetterReader.list)
     ashow = async_variant(DeadLetterReader.show)

@@ -95,14 +95,6 @@ def parse_period(since: str | None, until: str | None) -> dict[str, datetime | t
     return {"since": start, "until": end}
 
 
-def parse_past_time(text: str | None, name: str) -> datetime | None:
-    """Like `parse_time_or_age`, but convert an age to a time."""
-    value = parse_time_or_age(text, name)
-    if isinstance(value, timedelta):
-        return _now() - value
-    return value
-
-
 def parse_time_or_age(text: str | None, name: str) -> datetime | timedelta | None:
     """Parse a time as `parse_time` does, or a duration before now. None is returned unchanged.
 

@@ -73,6 +73,7 @@ _PUT: dict[str, list[Any]] = {
 }
 _FILTERS: dict[str, list[Any]] = {
     "reason": ["bored", 5, [1]],
+    "until": ["yesterday", "", -1, NAIVE, False, [1], math.nan, HUGE],
     "since": ["yesterday", -1, NAIVE, True, [1], math.nan, HUGE],
     "group": [5, b"default", [1], ""],
     "error": [5, b"x", [1]],

@@ -276,3 +276,19 @@ def test_mypy_checks_the_arguments_of_a_job_with_default_options(tmp_path):
     ]
     assert len(errors) == 1, done.stdout + done.stderr
     assert errors[0].startswith('Argument 2 to "enqueue" of "Job" has incompatible type "str"')
+
+
+def test_the_nightly_job_deletes_only_old_dead_letters(load, sandbox):
+    broker = load(source_of("Deleting old dead letters")).broker
+    mail = broker.queue("mail")
+
+    @broker.job
+    def charge() -> None:
+        raise Reject("declined")
+
+    for _ in range(2):
+        handle, receipt = charge.enqueue(), mail.put("text")
+        mail.get().reject("bounced")
+        sandbox.advance("16d")
+    assert [job.id for job in broker.jobs.list(state="failed")] == [handle.id]
+    assert [letter.id for letter in mail.dead.list()] == [receipt.id]

@@ -49,6 +49,7 @@ IN_MEMORY = {
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",
+    "purge_dead_until", "redrive_until",
 }
 # fmt: on
 

@@ -24,7 +24,7 @@ from embedq.cli.formatting import (
 )
 from embedq.cli.options import GlobalOptions, combine, redaction_options, with_global_options
 from embedq.cli.output import confirm
-from embedq.cli.values import parse_identifier, parse_past_time
+from embedq.cli.values import parse_identifier, parse_period
 from embedq.errors import InvalidOption, UnknownMessage
 from embedq.lifecycle import Reason
 from embedq.payload import content_type
@@ -51,6 +51,7 @@ _filter_options = combine(
         metavar="TIME",
         help="Filter by earliest time of dead-lettering: 2027-01-31, 22:00, or 2h (an age).",
     ),
+    click.option("--until", metavar="TIME", help="Like --since, but before then."),
     click.option("--group", help="Filter by consumer group."),
     click.option("--error", metavar="TEXT", help="Filter by text in the last error."),
 )
@@ -58,7 +59,7 @@ _filter_options = combine(
 
 def _parse_filters(filters: dict[str, str | None]) -> dict[str, Any]:
     """Convert filter options to keyword arguments of the dead-letter API."""
-    return {**filters, "since": parse_past_time(filters["since"], "--since")}
+    return {**filters, **parse_period(filters["since"], filters["until"])}
 
 
 def _reader(view: View, queue: str) -> DeadLetterReader:

@@ -20,13 +20,14 @@ import msgspec
 from embedq.access.records import ATTEMPT_MASK, StoredQueue
 from embedq.access.view import StoreView
 from embedq.broker.backend import QueueHandle
-from embedq.broker.dead_letters import decode_attempts
+from embedq.broker.dead_letters import decode_attempts, period_ms
 from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
 from embedq.cli.export_input import needs_apostrophe
 from embedq.cli.formatting import iso, json_message, pluralize, stored_headers
 from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
-from embedq.cli.values import UserPath, parse_past_time
+from embedq.cli.values import UserPath, parse_period
+from embedq.clock import SystemClock
 from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
@@ -84,6 +85,7 @@ _APPLICATION_ID: Final = slice(68, 72)
     metavar="TIME",
     help="Only rows put, dead-lettered or finished since: 2027-01-31, 22:00, or 2h (an age).",
 )
+@click.option("--until", metavar="TIME", help="Like --since, but before then.")
 @click.option("--overwrite", is_flag=True, help="Replace the output file if it exists.")
 @no_redact_option
 @with_global_options
@@ -96,6 +98,7 @@ def export(
     target: str,
     file_format: str | None,
     since: str | None,
+    until: str | None,
     overwrite: bool,
 ) -> None:
     """Export the stored messages of each QUEUE, or of all queues, without consuming them.
@@ -116,8 +119,8 @@ def export(
     dataset = _DEAD_LETTERS if dead else _HISTORY if history else _MESSAGES
     path = None if target == "-" else Path(target)
     file_format = _choose_format(file_format, path)
-    start = parse_past_time(since, "--since")
-    since_ms = 0 if start is None else round(start.timestamp() * 1000)
+    start, end = period_ms(**parse_period(since, until), now_ms=round(SystemClock().time() * 1000))
+    period = _Period(start or 0, end)
     view = database.open_readonly(common)
     selected = [database.find_queue(view, name) for name in dict.fromkeys(queues or view.queues())]
     if history and (names := [repr(q.name) for q in selected if q.policy.retain_ms is None]):
@@ -132,7 +135,7 @@ def export(
     def records(bar: output.Progress) -> Iterator[Record]:
         nonlocal count
         for queue in selected:
-            for record in dataset.read(view, queue, since_ms, redact):
+            for record in dataset.read(view, queue, period, redact):
                 yield record
                 count += 1
                 bar(count, 0)
@@ -167,21 +170,29 @@ def _choose_format(given: str | None, path: Path | None) -> str:
 # Datasets
 
 
+class _Period(NamedTuple):
+    since_ms: int
+    until_ms: int | None
+
+    def includes(self, time_ms: int) -> bool:
+        return self.since_ms <= time_ms and (self.until_ms is None or time_ms < self.until_ms)
+
+
 class _Dataset(NamedTuple):
     table: str
     noun: str
     columns: list[str]
-    read: Callable[[StoreView, StoredQueue | QueueHandle, int, Redactor], Iterator[Record]]
+    read: Callable[[StoreView, StoredQueue | QueueHandle, _Period, Redactor], Iterator[Record]]
 
 
 def _messages(
-    view: StoreView, queue: StoredQueue | QueueHandle, since_ms: int, _: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, _: Redactor
 ) -> Iterator[Record]:
     is_job = queue.name in view.job_queues()
     offset_groups = [g.id for g in view.queue(queue.name).groups if g.hold_ms is not None]
     settled: dict[int, bool] = {}
     for message in view.iter_messages(queue.id):
-        if message.put_at < since_ms:
+        if not period.includes(message.put_at):
             continue
         if message.seq not in settled:
             settled = view.settled_from(queue.id, message.seq, offset_groups)
@@ -194,12 +205,12 @@ def _messages(
 
 
 def _dead_letters(
-    view: StoreView, queue: StoredQueue | QueueHandle, since_ms: int, redact: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, redact: Redactor
 ) -> Iterator[Record]:
     groups = {group.id: group.name for group in view.catalogue()[1]}
     is_job = queue.name in view.job_queues()
     for row in view.iter_dead_letters(queue.id):
-        if row.died < since_ms:
+        if not period.includes(row.died):
             continue
         attempts = decode_attempts(row)
         headers = stored_headers(row.headers)
@@ -230,10 +241,10 @@ def _dead_letters(
 
 
 def _history(
-    view: StoreView, queue: StoredQueue | QueueHandle, since_ms: int, redact: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, redact: Redactor
 ) -> Iterator[Record]:
     for row in view.iter_history(queue.id):
-        if row.ended >= since_ms:
+        if period.includes(row.ended):
             body = view.call_body(queue.id, row.seq) if row.error and redact else None
             hide = redact.for_body(body)
             yield {
