@@ -140,6 +140,10 @@ class HostView:
         """Return the latest steps and waits of a job, and the workers of its attempts."""
         return older_hosts.job_timeline(self._backend, seq)
 
+    def job_cleanups(self, seqs: list[int]) -> dict[int, str | None]:
+        """Return the state of each job's cleanup after a cancellation."""
+        return {seq: self.job_timeline(seq).cleanup for seq in seqs}
+
     def job_logs(self, seq: int) -> list[AttemptLines]:
         """Return the stored log records of a job, by attempt."""
         return self._admin.job_logs(seq)

@@ -62,7 +62,7 @@ CALLS = 60
 TEXT = 'Grüße \0\1\1 \\ "50%_x"'
 FOREIGN_CALLS = [b"", b"\xff\0", b"[1]", b"{", b'{"args":[], "job":"caf\\u00e9"}', b'{"job":7}']
 #: Other functions call these, whose arguments or results depend on the connection.
-NOT_CALLED = {"jobs.to_record", "queries.select_messages", "scan.joins_blobs"}
+NOT_CALLED = {"jobs.to_records", "queries.select_messages", "scan.joins_blobs"}
 #: Their callers do not depend on the order of the result.
 UNORDERED = {"jobs.few_failed_jobs", "history.job_rows"}
 
@@ -203,6 +203,7 @@ def arguments_of(engine):
         "table": jobs.DETAIL_TABLES, "time_ms": [0, now], "tokens": [[b"token", b"\0"]],
         "unsettled": [False, True], "until": [now], "upto": [9, 99],
         "with_order": [False, True], "names": [["b", "a"]], "is_last": [None, lambda *_: True],
+        "queues": [queue_ids[:1], queue_ids],
         "wait": [each.id for each in waits],
         "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
         "letter": [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)],

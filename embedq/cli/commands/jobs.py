@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from embedq.access.records import FINAL_STATES, PAGE_MAX, FailureRecord, JobProgress, JobRecord
-from embedq.access.view import View
 from embedq.cli import database, output
 from embedq.cli.formatting import (
     ABSENT,
@@ -107,11 +106,12 @@ def list_jobs(
         output.print_json({"jobs": listed, "before": position, "exact": not view.host_error})
         return
     signatures = view.job_signatures()
+    cleanups = view.job_cleanups([job.seq for job in records if job.state not in FINAL_STATES])
     rows = [
         (
             status.id,
             status.name,
-            _listed_state(view, record),
+            _listed_state(record, cleanups.get(record.seq)),
             str(status.attempts),
             age(max(0, now - record.enqueued) / 1000),
             elapsed(status.duration_s),
@@ -251,8 +251,7 @@ def _print_sections(
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
 
 
-def _listed_state(view: View, record: JobRecord) -> str:
-    cleanup = None if record.state in FINAL_STATES else view.job_timeline(record.seq).cleanup
+def _listed_state(record: JobRecord, cleanup: str | None) -> str:
     if cleanup is None:
         return record.state
     return f"{record.state} ({'cleanup requested' if cleanup == 'requested' else 'cleaning up'})"

@@ -10,7 +10,7 @@ import msgspec
 
 from embedq.message import ErrorInfo
 from embedq.storage.database import Connection
-from embedq.storage.dialect import SORTED_ID, as_blob
+from embedq.storage.dialect import as_blob, listed, lookup
 
 #: How long a failed attempt is kept: one week.
 FAILURE_TTL_MS: Final = 7 * 24 * 3600 * 1000
@@ -27,17 +27,17 @@ class FailureRecord(msgspec.Struct, frozen=True):
     error: ErrorInfo
 
 
-def failures_of(db: Connection, seq: int) -> list[FailureRecord]:
-    """Return the stored failures of a job, oldest first."""
+def failures_of(db: Connection, seqs: list[int]) -> dict[int, list[FailureRecord]]:
+    """Return the stored failures of each job, oldest first."""
+    found: dict[int, list[FailureRecord]] = {seq: [] for seq in seqs}
     rows = db.execute(
-        f"SELECT origin,attempt,started,failed,{as_blob('error')} FROM job_failure "
-        f"WHERE seq=? ORDER BY {SORTED_ID}",
-        (seq,),
+        f"SELECT seq,origin,attempt,started,failed,{as_blob('error')} FROM {listed()} "
+        f"{lookup('job_failure f', 'f.seq=j.value')} ORDER BY f.id",
+        (str(list(found)),),
     )
-    return [
-        FailureRecord(origin, attempt, started, failed, ErrorInfo.decode(error))
-        for origin, attempt, started, failed, error in rows
-    ]
+    for seq, origin, attempt, started, failed, error in rows:
+        found[seq].append(FailureRecord(origin, attempt, started, failed, ErrorInfo.decode(error)))
+    return found
 
 
 def failed_call(db: Connection, queue: int, seq: int) -> tuple[bytes, int | None]:

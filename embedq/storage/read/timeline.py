@@ -195,7 +195,7 @@ def listed_job(db: Connection, seq: int, now: int) -> JobRecord | None:
     values = {"seq": seq, "now": now, "size": jobs.LISTED_BYTES}
     for source in (jobs.FINISHED, jobs.PENDING, jobs.FAILED):
         if row := db.execute(f"{source} AND m.seq=:seq", values).fetchone():
-            return jobs.to_record(db, row)
+            return jobs.to_records(db, [row])[0]
     return None
 
 

@@ -224,26 +224,6 @@ def finished_waits(db: Connection, seq: int) -> list[tuple[str, int, str | int |
     return [(name, at, Winner.decode(won).key if won else None) for name, at, won in rows]
 
 
-def child_counts(db: Connection, seq: int) -> tuple[int, int, int] | None:
-    """Return how many children a job has, and how many have succeeded and failed."""
-    query = "SELECT sum(total),sum(succeeded),sum(failed) FROM job_wait WHERE seq=?"
-    counts: tuple[int, int, int] = db.execute(query, (seq,)).fetchone()
-    return counts if counts[0] else None
-
-
-def parent_of(db: Connection, seq: int) -> int | None:
-    """Return the job whose gather enqueued a job, or else the first one that waits for it.
-
-    A job that was cancelled is returned only if there is no other.
-    """
-    row = db.execute(
-        f"SELECT w.seq FROM job_child c {_JOIN_WAIT} WHERE c.seq=? "
-        "ORDER BY w.state='cancelled',c.owned DESC,w.id LIMIT 1",
-        (seq,),
-    ).fetchone()
-    return None if row is None else int(row[0])
-
-
 def get_signal(db: Connection, seq: int, name: str) -> bytes | None:
     """Return the value of a signal, or None if it is missing or damaged."""
     query = "SELECT crc,result FROM job_signal WHERE seq=? AND name=?"
