@@ -1,5 +1,7 @@
 """The attempts that a crashed host left open are recorded without a consumer."""
 
+import io
+import logging
 from contextlib import closing
 
 import pytest
@@ -164,6 +166,18 @@ def test_events_wait_for_the_first_consumer_of_any_later_host(stored_host, betwe
     host.engine.close()  # releases the lease
     host.open()
     assert (unreported(host), host.claim(), host.names()) == ([], [(seq, lease.attempt)], [])
+
+
+@pytest.mark.parametrize(("limit", "is_retried"), [(2, True), (1, False)])
+def test_log_announces_a_retry_only_if_attempts_remain(host, monkeypatch, limit, is_retried):
+    output = io.StringIO()  # `caplog` receives the events instead of this record
+    monkeypatch.setattr(logging.getLogger("embedq"), "handlers", [logging.StreamHandler(output)])
+    host.put(max_attempts=limit)
+    host.claim()
+    host.restart()
+    assert bool(host.claim()) is is_retried
+    assert host.engine.events.flush()
+    assert ("retrying" in output.getvalue()) is is_retried
 
 
 def test_crash_in_the_next_attempt_does_not_repeat_the_events(stored_host):

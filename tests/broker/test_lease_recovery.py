@@ -18,6 +18,7 @@ from embedq.broker.state import GroupState
 from embedq.clock import VirtualClock
 from embedq.events import Notice
 from embedq.lifecycle import Outcome
+from embedq.message import Draft
 from embedq.storage.ops import SESSION_TTL_MS, OpenSession
 
 TOKEN = bytes(range(16))
@@ -103,6 +104,20 @@ def test_recovered_lease_expires(reopen: Reopen, clock: VirtualClock, restored_b
     assert not lease.is_held
     (again,) = engine.claim(group, 9)
     assert (again.seq, again.attempt) == (lease.seq, 2)
+
+
+def test_failure_of_a_recovered_lease_costs_its_successor_no_attempt(reopen: Reopen) -> None:
+    engine, group = reopen()
+    session = session_of(engine)
+    engine.put_drafts(group.queue, [Draft(b"", ordering_key="k")] * 2)
+    (first,) = engine.claim(group, session=session)
+    tails = [(first.seq, first.counter, 1)]
+    (second,) = engine.settle_and_claim(group, (), 1, session=session, tails=tails).leases
+    engine, group = reopen(TOKEN)
+    assert engine.claim(group) == []
+    engine.fail(group.leases[first.seq], delay_s=0)
+    engine.ack(*engine.claim(group))
+    assert [(each.seq, each.attempt) for each in engine.claim(group)] == [(second.seq, 1)]
 
 
 def test_late_subscriber_receives_earlier_recoveries(reopen: Reopen) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -161,6 +162,16 @@ def test_sweep_keeps_the_earliest_deadline_first(monkeypatch: pytest.MonkeyPatch
     deadlines.add(20.0, [earliest])
     assert deadlines.watched == 2  # the sweep has dropped the settled lease
     assert deadlines.expired(21.0) == [earliest]
+
+
+def test_cost_of_tracking_held_leases_is_linear(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("embedq.broker.leases._SWEEP_THRESHOLD", 2)
+    table, deadlines = FakeGroup(), Deadlines()
+    leases = [table.lease(seq, seq, 10.0) for seq in range(100)]
+    table.leases = Mock(wraps=table.leases)
+    for lease in leases:
+        deadlines.add(10.0, [lease])
+    assert 0 < table.leases.get.call_count <= 2 * len(leases)
 
 
 def test_reset_tracks_only_the_given_leases() -> None:

@@ -350,6 +350,14 @@ def test_max_length_holds_while_the_holder_of_a_key_starts(engine: Engine, order
     assert (len(claim.leases), queue_length(queue), put.full) == (1, 1, order == 1)
 
 
+def test_concurrent_puts_share_a_commit(engine: Engine) -> None:
+    queue = bounded(engine, "reject")
+    requests = [PutRequest.from_drafts(engine, queue, [draft(b"x")], 0) for _ in range(3)]
+    before = engine.writer.groups
+    commit_together(engine, *[request.next_task(None) for request in requests])
+    assert (queue_length(queue), engine.writer.groups - before) == (3, 1)
+
+
 def test_max_length_holds_while_a_prefetched_holder_finishes(engine: Engine, monkeypatch):
     queue = bounded(engine, "reject", 1)
     engine.writer.run(unique_put(engine, queue))

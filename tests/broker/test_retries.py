@@ -13,6 +13,7 @@ from embedq.broker.aio import settle_crashed
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.idle import IdleWait
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import GroupState, Lease, Waiter
 from embedq.clock import VirtualClock
@@ -114,6 +115,19 @@ def test_crash_wakes_a_waiter(engine: Engine) -> None:
         return list(await waits)
 
     assert len(asyncio.run(run())) == 1
+
+
+def test_crash_ends_the_join_of_a_paused_queue(engine: Engine) -> None:
+    group = group_of(engine, 1)
+    (lease,) = engine.claim(group)
+    engine.pause(group.queue)
+    waiter = Waiter()
+    join = IdleWait(engine, None, 0, waiter, retries=True)
+    assert join.check().busy is not None
+    assert not waiter.wait(0)
+    crash(engine, lease)
+    assert waiter.wait(0)
+    assert join.check().busy is None
 
 
 def test_delayed_retry_wakes_a_waiter_when_it_is_due(engine: Engine, clock: VirtualClock) -> None:

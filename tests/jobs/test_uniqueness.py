@@ -55,6 +55,15 @@ def test_redrive_skips_calls_whose_key_is_held_and_moves_the_others(idle):
     assert job.using(unique_key="a").enqueue(2).id == receipt.id
 
 
+@pytest.mark.parametrize(("keys", "has_totals"), [(["a"], False), (["a", "b"], True)])
+def test_redrive_error_has_totals_only_for_several_calls(idle, keys, has_totals):
+    job, _ = fail(idle, *keys)
+    job.using(unique_key="a").enqueue(1)
+    with pytest.raises(UniqueKeyHeld) as caught:
+        idle.queue("settle").dead.redrive(strict=True)
+    assert ("1 skipped" in caught.value.message) is has_totals
+
+
 def test_edited_call_respects_and_keeps_its_key(idle):
     job, (failed,) = fail(idle, "a")
     unique, dead = job.using(unique_key="a"), idle.queue("settle").dead

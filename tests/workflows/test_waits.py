@@ -494,6 +494,17 @@ def test_waits_need_a_running_job():
             wait()
 
 
+def test_child_call_may_have_exactly_body_bytes(path):
+    app = Broker(path, limits=replace(LIMITS, body_bytes=1024))
+    child = app.job(lambda text: None, name="child")
+    parent = app.job(lambda n: gather("all", [child.call("x" * n)]), name="parent")
+    with Sandbox():
+        longest = 1024 - len(child.call("").body)
+        assert parent.enqueue(longest).result() == [None]
+        with pytest.raises(JobFailed, match="body_bytes"):
+            parent.enqueue(longest + 1).result()
+
+
 def test_limits(path):
     limits = replace(LIMITS, gather_children=3, signal_bytes=10, batch_bytes=1000)
     app = Broker(path, limits=limits)
