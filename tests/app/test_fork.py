@@ -1,6 +1,7 @@
 """A forked child reconnects on first use, whether or not Python's fork hooks have run."""
 
 import sys
+from contextlib import nullcontext
 
 import pytest
 
@@ -122,6 +123,30 @@ in_child(consume)
 finished.set()
 """
     assert run(path, source) == ["parent", "child"]
+
+
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_fork_does_not_wait_for_an_import_that_registers_fork_hooks(path, role):
+    # Python would run the module's hook after the fork, without its hook before the fork.
+    source = f"""
+importing, forking = threading.Event(), threading.Event()
+
+class DelayUntilFork:
+    def find_spec(name, *_):
+        if name == "concurrent.futures.thread":
+            importing.set()
+            if threading.current_thread() is not threading.main_thread():
+                forking.wait()
+
+broker.override(role={role!r})
+sys.meta_path.insert(0, DelayUntilFork)
+orders.put("parent")
+assert importing.wait({processes.TIMEOUT_S})
+os.register_at_fork(before=forking.set)
+in_child(lambda: orders.put("child"))
+"""
+    with Broker(path) if role == "client" else nullcontext():
+        assert run(path, source) == ["parent", "child"]
 
 
 def test_children_of_a_process_pool_and_its_owner_leave_the_pool_running(path):
