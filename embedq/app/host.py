@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -166,6 +166,10 @@ class Host:
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
         elif _may_be_short_script(settings):
+            # The server uses this module, whose import fails once the main thread has ended.
+            with suppress(RuntimeError):
+                import concurrent.futures.thread  # noqa: F401, PLC0415
+
             self.backend = _open_engine(
                 settings.path, settings.durability, limits, clock, settings.redact
             )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, cast
@@ -49,11 +48,6 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
         NoHost: This process can only be a client, and there is no host.
     """
     reserve_standard_descriptors()
-    # This module registers fork hooks. If a fork waited for a background thread to import it,
-    # Python would run only the hooks after the fork, which release a lock that is not held.
-    with suppress(RuntimeError, ImportError):  # The import fails once the main thread has ended.
-        import concurrent.futures.thread  # noqa: F401, PLC0415
-
     if settings.location.is_memory:
         return Host(settings, clock, limits)
     check_platform()

@@ -17,6 +17,11 @@ from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 from embedq.errors import join_hint
 from embedq.support.locks import new_lock
 
+# This module registers fork hooks. If a fork waited for a background thread to import it, Python
+# would run only the hooks after the fork, which release a lock that is not held.
+with suppress(RuntimeError, ImportError):
+    import concurrent.futures.thread  # noqa: F401
+
 P = ParamSpec("P")
 T = TypeVar("T")
 

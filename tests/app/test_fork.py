@@ -138,7 +138,6 @@ class DelayUntilFork:
             if threading.current_thread() is not threading.main_thread():
                 forking.wait()
 
-broker.override(role={role!r})
 sys.meta_path.insert(0, DelayUntilFork)
 orders.put("parent")
 assert importing.wait({processes.TIMEOUT_S})

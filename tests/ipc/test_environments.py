@@ -105,6 +105,28 @@ def test_host_created_before_gevent_patching(path):
     assert result.stdout == "jobs 20\n", result.stderr
 
 
+EXECUTOR_AFTER_LATE_PATCH = f"""
+import os
+from embedq import Broker
+broker = Broker(":memory:")
+broker.queue("jobs").put("x")
+{GEVENT}
+import gevent
+from concurrent.futures import ThreadPoolExecutor
+def request(number):
+    with ThreadPoolExecutor(1) as executor:
+        return executor.submit(abs, number).result()
+print([each.get() for each in [gevent.spawn(request, -1), gevent.spawn(request, -2)]], flush=True)
+os._exit(0)
+"""
+
+
+def test_executors_work_if_gevent_patches_after_a_memory_broker_has_opened():
+    # gevent cannot replace the lock of `concurrent.futures.thread` once other threads exist.
+    result = run([sys.executable, "-c", EXECUTOR_AFTER_LATE_PATCH], capture_output=True, text=True)
+    assert result.stdout == "[1, 2]\n", result.stderr
+
+
 WSGI = """
 from embedq import Broker
 jobs = Broker("q.db").queue("jobs")
