@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent import futures
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, ParamSpec, TypeVar
 
 from embedq.errors import join_hint
 from embedq.support.locks import new_lock
@@ -29,6 +29,8 @@ T = TypeVar("T")
 _LOOP_THREADS: Final = 32
 #: The interval at which an exit guard checks for threads of the application, and its last wait.
 _EXIT_WAIT_S: Final = 1.0
+#: The interval at which a refused call of a loop checks whether the exit guards have ended.
+_GUARD_POLL_S: Final = 0.05
 #: The message of `ThreadPoolExecutor`, for which a host leaves the request to the next host.
 _REFUSAL: Final = "cannot schedule new futures after shutdown"
 _REFUSAL_ENDINGS: Final = ("interpreter shutdown", "after shutdown")
@@ -137,6 +139,17 @@ def is_exit_delayed() -> bool:
     return any(not thread.daemon and not isinstance(thread, _ExitGuard) for thread in others)
 
 
+def _has_exit_guard() -> bool:
+    return any(isinstance(thread, _ExitGuard) for thread in threading.enumerate())
+
+
+async def _refuse_after_exit_guards() -> NoReturn:
+    """Delay a refusal, on which consumers would use up their attempts while the exit waits."""
+    while _has_exit_guard():  # noqa: ASYNC110 - the guards are threads
+        await asyncio.sleep(_GUARD_POLL_S)
+    raise RuntimeError(_REFUSAL)
+
+
 def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
     """Give the same fallback to the default executor of a loop that embedq has created.
 
@@ -157,9 +170,14 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
         except (RuntimeError, ImportError) as error:
             # A thread gets ImportError if the import fails on another thread at the same time.
             is_refused = isinstance(error, ImportError) or str(error).endswith(_REFUSAL_ENDINGS)
-            if is_refused and executor is None and fallback is not None:
-                return type(loop).run_in_executor(loop, fallback, func, *args)
-            raise
+            if not is_refused or executor is not None or fallback is None:
+                raise
+        try:
+            return type(loop).run_in_executor(loop, fallback, func, *args)
+        except RuntimeError as error:
+            if str(error) != _REFUSAL or not _has_exit_guard():
+                raise
+        return loop.create_task(_refuse_after_exit_guards())
 
     with suppress(AttributeError):  # A third-party loop can be immutable.
         loop.run_in_executor = run_in_executor  # type: ignore[method-assign]

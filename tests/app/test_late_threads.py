@@ -205,6 +205,50 @@ def begin():
 
 @pytest.mark.slow
 @needs_late_threads
+def test_handler_uses_no_attempt_on_a_refused_call_while_the_exit_waits(path):
+    script = """
+import asyncio, atexit, queue, sys, threading
+from embedq import Broker, RetryPolicy
+from embedq.support import executors
+
+executors._EXIT_WAIT_S = 3600
+broker, began, seen = Broker(sys.argv[1]), threading.Event(), queue.Queue()
+orders = broker.queue("orders", str, retry=RetryPolicy(max_attempts=1))
+
+def long_call():
+    began.set()
+    for thread in threading.enumerate():
+        if thread.name == "late":
+            thread.join()
+    orders.put("refused")
+    print(seen.get())
+
+@orders.consumer(concurrency=2, prefetch=1)
+async def handle(body):
+    if body == "long":
+        await asyncio.to_thread(long_call)
+        return
+    call = asyncio.create_task(asyncio.to_thread(print, "ran"))
+    await asyncio.wait([call], timeout=0.1)
+    seen.put("failed" if call.done() else "waiting")
+    await asyncio.wait([call])
+    seen.put(type(call.exception()).__name__)
+
+def work():
+    threading.main_thread().join()
+    orders.put("long")
+    began.wait()
+
+broker.start()
+atexit.register(lambda: (print(seen.get()), broker.stop()))
+threading.Thread(target=work, name="late").start()
+"""
+    ended = run([sys.executable, "-c", script, path], capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "waiting\nRuntimeError\n", "")
+
+
+@pytest.mark.slow
+@needs_late_threads
 def test_endless_call_does_not_prevent_the_exit():
     script = "from embedq.support.executors import ThreadPool"
     script += LATE.format("ThreadPool(1, 'test').submit(threading.Event().wait)")
