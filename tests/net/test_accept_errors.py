@@ -51,6 +51,8 @@ if sys.argv[1] == "resumes":
     for each in taken:
         os.close(each)
     until(lambda: all(each.stats.accepted for each in listeners))
+else:  # One listener must not accept with a descriptor that the other has closed.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
 broker.stop()
 """
 )
