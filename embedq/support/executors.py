@@ -29,8 +29,8 @@ T = TypeVar("T")
 _LOOP_THREADS: Final = 32
 #: The interval at which an exit guard checks for threads of the application, and its last wait.
 _EXIT_WAIT_S: Final = 1.0
-#: The interval at which a refused call of a loop checks whether the exit guards have ended.
-_GUARD_POLL_S: Final = 0.05
+#: Longer than the exit guards and the exit take after the application's last thread has ended.
+_REFUSAL_DELAY_S: Final = 3 * _EXIT_WAIT_S
 #: The message of `ThreadPoolExecutor`, for which a host leaves the request to the next host.
 _REFUSAL: Final = "cannot schedule new futures after shutdown"
 _REFUSAL_ENDINGS: Final = ("interpreter shutdown", "after shutdown")
@@ -139,15 +139,15 @@ def is_exit_delayed() -> bool:
     return any(not thread.daemon and not isinstance(thread, _ExitGuard) for thread in others)
 
 
-def _has_exit_guard() -> bool:
-    return any(isinstance(thread, _ExitGuard) for thread in threading.enumerate())
+def _is_exit_waiting_for_calls() -> bool:
+    has_guard = any(isinstance(thread, _ExitGuard) for thread in threading.enumerate())
+    return has_guard and not is_exit_delayed()
 
 
-async def _refuse_after_exit_guards() -> NoReturn:
+async def _refuse_later(error: RuntimeError) -> NoReturn:
     """Delay a refusal, on which consumers would use up their attempts while the exit waits."""
-    while _has_exit_guard():  # noqa: ASYNC110 - the guards are threads
-        await asyncio.sleep(_GUARD_POLL_S)
-    raise RuntimeError(_REFUSAL)
+    await asyncio.sleep(_REFUSAL_DELAY_S)
+    raise error
 
 
 def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
@@ -162,7 +162,7 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
         type(loop).set_default_executor(loop, executor)
         fallback = None  # It would bypass the limits of the application's executor.
 
-    def run_in_executor(
+    def run_with_fallback(
         executor: futures.Executor | None, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         try:
@@ -170,14 +170,19 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
         except (RuntimeError, ImportError) as error:
             # A thread gets ImportError if the import fails on another thread at the same time.
             is_refused = isinstance(error, ImportError) or str(error).endswith(_REFUSAL_ENDINGS)
-            if not is_refused or executor is not None or fallback is None:
-                raise
+            if is_refused and executor is None and fallback is not None:
+                return type(loop).run_in_executor(loop, fallback, func, *args)
+            raise
+
+    def run_in_executor(
+        executor: futures.Executor | None, func: Callable[..., T], *args: object
+    ) -> asyncio.Future[T]:
         try:
-            return type(loop).run_in_executor(loop, fallback, func, *args)
+            return run_with_fallback(executor, func, *args)
         except RuntimeError as error:
-            if str(error) != _REFUSAL or not _has_exit_guard():
-                raise
-        return loop.create_task(_refuse_after_exit_guards())
+            if str(error) == _REFUSAL and _is_exit_waiting_for_calls():
+                return loop.create_task(_refuse_later(error))
+            raise
 
     with suppress(AttributeError):  # A third-party loop can be immutable.
         loop.run_in_executor = run_in_executor  # type: ignore[method-assign]

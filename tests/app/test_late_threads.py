@@ -205,13 +205,14 @@ def begin():
 
 @pytest.mark.slow
 @needs_late_threads
-def test_handler_uses_no_attempt_on_a_refused_call_while_the_exit_waits(path):
-    script = """
+@pytest.mark.parametrize("executor", ["None", "executors.ThreadPool(1, 'test')"])
+def test_refusal_of_a_handlers_call_is_delayed_while_the_exit_waits(path, executor):
+    script = f"""
 import asyncio, atexit, queue, sys, threading
 from embedq import Broker, RetryPolicy
 from embedq.support import executors
 
-executors._EXIT_WAIT_S = 3600
+executors._EXIT_WAIT_S, executors._REFUSAL_DELAY_S = 3600, 0.5
 broker, began, seen = Broker(sys.argv[1]), threading.Event(), queue.Queue()
 orders = broker.queue("orders", str, retry=RetryPolicy(max_attempts=1))
 
@@ -228,8 +229,13 @@ async def handle(body):
     if body == "long":
         await asyncio.to_thread(long_call)
         return
-    call = asyncio.create_task(asyncio.to_thread(print, "ran"))
-    await asyncio.wait([call], timeout=0.1)
+    try:
+        call = asyncio.get_running_loop().run_in_executor({executor}, print, "ran")
+    except RuntimeError:
+        seen.put("failed")
+        seen.put("at once")
+        return
+    await asyncio.sleep(0)
     seen.put("failed" if call.done() else "waiting")
     await asyncio.wait([call])
     seen.put(type(call.exception()).__name__)
