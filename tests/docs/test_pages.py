@@ -27,8 +27,8 @@ RUNNABLE = [
 ]
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
-#: As counted by `cat docs/*.md | wc -w`.
-GUIDE_WORD_LIMIT = 34_000
+#: By folder, as counted by `cat FOLDER/*.md | wc -w`.
+WORD_LIMITS = {"docs": 34_000, "docs/reference": 62_000}
 SHELL = {"console", "sh", "shell", "bash"}
 
 
@@ -165,11 +165,12 @@ def test_the_index_lists_every_guide_and_reference_page() -> None:
     assert {*docs.glob("*.md"), *docs.glob("reference/*.md")} - listed == {docs / "README.md"}
 
 
-def test_the_guides_are_within_the_word_limit() -> None:
-    words = sum(len(path.read_text("utf-8").split()) for path in ROOT.glob("docs/*.md"))
-    assert words <= GUIDE_WORD_LIMIT, (
-        f"the guides have {words:,} words; expected at most {GUIDE_WORD_LIMIT:,}. "
-        "Remove repetition, or move exact rules and rare details to docs/reference."
+@pytest.mark.parametrize(("folder", "limit"), WORD_LIMITS.items())
+def test_pages_are_within_the_word_limit(folder: str, limit: int) -> None:
+    words = sum(len(path.read_text("utf-8").split()) for path in ROOT.glob(f"{folder}/*.md"))
+    assert words <= limit, (
+        f"the pages in {folder} have {words:,} words; expected at most {limit:,}. Remove "
+        "repetition. Exact rules and rare details belong in docs/reference, not in a guide."
     )
 
 
