@@ -200,10 +200,10 @@ def test_after_pages_through_all_queues_without_gaps(embedq, key):
 
 @pytest.fixture
 def dated(embedq):
-    """Dead letters from the 3rd, 1st and 2nd of January 1970. An import can cause this order."""
+    """Dead letters from the 3rd, 1st and 2nd of January 1971. An import can cause this order."""
     embedq.dead_letter("q", b"3", b"1", b"2")
     with open_engine(embedq.db, maintenance=False) as engine:
-        embedq.sql(engine, "UPDATE dead SET died=(CAST(body AS INTEGER)-1)*86400000")
+        embedq.sql(engine, "UPDATE dead SET died=(CAST(body AS INTEGER)+364)*86400000")
 
     def days(*options):
         return [each["preview"] for each in embedq.json("dead", "list", *options)["letters"]]
@@ -213,22 +213,22 @@ def dated(embedq):
 
 @pytest.mark.parametrize("command", [("purge", "--yes"), ("redrive",)])
 def test_until_selects_older_dead_letters(embedq, dated, command):
-    assert dated("--until", "1970-01-03T00:00Z") == ["1", "2"]
+    assert dated("--until", "1971-01-03T00:00Z") == ["1", "2"]
     for invalid in (["--until", ""], ["--until", "", "--all"], ["--until", "0", "--all"]):
         assert embedq("dead", *command, "q", *invalid).exit_code == 2
-    embedq.ok("dead", *command, "q", "--until", "1970-01-02T00:00Z")
+    embedq.ok("dead", *command, "q", "--until", "1971-01-02T00:00Z")
     assert dated() == ["3", "2"]
     embedq.ok("dead", *command, "q", "--until", "30d")
     assert dated() == []
 
 
 def test_time_of_day_in_until_follows_since(dated, monkeypatch):
-    monkeypatch.setattr("embedq.cli.values._now", lambda: datetime(1970, 1, 3, 2, tzinfo=UTC))
+    monkeypatch.setattr("embedq.cli.values._now", lambda: datetime(1971, 1, 3, 2, tzinfo=UTC))
     assert dated("--since", "22:00Z", "--until", "06:00Z") == ["3"]
 
 
 def test_export_selects_the_same_period(embedq, dated):
-    period = ("--since", "1970-01-02T00:00Z", "--until", "1970-01-03T00:00Z")
+    period = ("--since", "1971-01-02T00:00Z", "--until", "1971-01-03T00:00Z")
     exported = [row["body"] for row in embedq.lines("export", "--dead", *period)]
     assert exported == dated(*period) == ["2"]
     embedq.ok("put", "q", "new")
