@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 from embedq.errors import join_hint
 from embedq.support.locks import new_lock
@@ -144,13 +145,7 @@ def _is_exit_waiting_for_calls() -> bool:
     return has_guard and not is_exit_delayed()
 
 
-async def _refuse_later(error: RuntimeError) -> NoReturn:
-    """Delay a refusal, on which consumers would use up their attempts while the exit waits."""
-    await asyncio.sleep(_REFUSAL_DELAY_S)
-    raise error
-
-
-def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
+def add_fallback_executor(loop: asyncio.AbstractEventLoop, *, runs_handlers: bool = False) -> None:
     """Give the same fallback to the default executor of a loop that embedq has created.
 
     `set_default_executor` cannot do that, because it needs the import of `ThreadPoolExecutor`.
@@ -180,8 +175,10 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
         try:
             return run_with_fallback(executor, func, *args)
         except RuntimeError as error:
-            if str(error) == _REFUSAL and _is_exit_waiting_for_calls():
-                return loop.create_task(_refuse_later(error))
+            if runs_handlers and str(error) == _REFUSAL and _is_exit_waiting_for_calls():
+                # Block the loop until the process has ended. The refusal, or a timeout while
+                # the handler awaits it, would otherwise use an attempt of each message.
+                time.sleep(_REFUSAL_DELAY_S)
             raise
 
     with suppress(AttributeError):  # A third-party loop can be immutable.

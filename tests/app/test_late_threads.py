@@ -203,54 +203,72 @@ def begin():
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "finished\nexit\n", "")
 
 
-@pytest.mark.slow
-@needs_late_threads
-@pytest.mark.parametrize("executor", ["None", "executors.ThreadPool(1, 'test')"])
-def test_refusal_of_a_handlers_call_is_delayed_while_the_exit_waits(path, executor):
-    script = f"""
-import asyncio, atexit, queue, sys, threading
+#: One handler's call delays the exit. Another handler then starts, and its call is refused.
+REFUSED_AT_EXIT = """
+import asyncio, atexit, queue, sys, threading, time
 from embedq import Broker, RetryPolicy
 from embedq.support import executors
 
-executors._EXIT_WAIT_S, executors._REFUSAL_DELAY_S = 3600, 0.5
+executors._EXIT_WAIT_S = executors._REFUSAL_DELAY_S = 3600
 broker, began, seen = Broker(sys.argv[1]), threading.Event(), queue.Queue()
 orders = broker.queue("orders", str, retry=RetryPolicy(max_attempts=1))
+reports = broker.queue("reports", str)
 
 def long_call():
     began.set()
     for thread in threading.enumerate():
         if thread.name == "late":
             thread.join()
-    orders.put("refused")
+    orders.put("tea")
     print(seen.get())
+    time.sleep(0.5)
 
-@orders.consumer(concurrency=2, prefetch=1)
+@reports.consumer
+async def report(body):
+    await asyncio.to_thread(long_call)
+
+@orders.consumer(timeout={timeout})
 async def handle(body):
-    if body == "long":
-        await asyncio.to_thread(long_call)
-        return
+    seen.put("started")
     try:
-        call = asyncio.get_running_loop().run_in_executor({executor}, print, "ran")
+        async with asyncio.timeout({own_timeout}):
+            await asyncio.get_running_loop().run_in_executor({executor}, print, "ran")
     except RuntimeError:
-        seen.put("failed")
-        seen.put("at once")
-        return
-    await asyncio.sleep(0)
-    seen.put("failed" if call.done() else "waiting")
-    await asyncio.wait([call])
-    seen.put(type(call.exception()).__name__)
+        seen.put("refused")
 
 def work():
     threading.main_thread().join()
-    orders.put("long")
+    reports.put("long")
     began.wait()
 
 broker.start()
-atexit.register(lambda: (print(seen.get()), broker.stop()))
 threading.Thread(target=work, name="late").start()
 """
+
+
+@pytest.mark.slow
+@needs_late_threads
+@pytest.mark.parametrize("executor", ["None", "executors.ThreadPool(1, 'test')"])
+@pytest.mark.parametrize(("timeout", "own_timeout"), [(0.1, None), (None, 0.1)])
+def test_refused_call_leaves_its_message_in_the_queue_while_the_exit_waits(
+    path, executor, timeout, own_timeout
+):
+    script = REFUSED_AT_EXIT.format(executor=executor, timeout=timeout, own_timeout=own_timeout)
     ended = run([sys.executable, "-c", script, path], capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "waiting\nRuntimeError\n", "")
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "started\n", "")
+    with Broker(path) as broker:
+        orders = broker.queue("orders", str)
+        assert (orders.dead.list(), [each.body for each in orders.peek(2)]) == ([], [b"tea"])
+
+
+@pytest.mark.slow
+@needs_late_threads
+def test_exit_handler_that_waits_for_a_refused_call_gets_the_refusal(path):
+    script = REFUSED_AT_EXIT.format(executor=None, timeout=None, own_timeout=None)
+    script += "executors._REFUSAL_DELAY_S = 1\n"
+    script += "atexit.register(lambda: (print(seen.get()), broker.stop()))"
+    ended = run([sys.executable, "-c", script, path], capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "started\nrefused\n", "")
 
 
 @pytest.mark.slow
