@@ -34,6 +34,7 @@ from embedq.propagation import with_variables
 from embedq.storage.disk.files import check_platform
 from embedq.storage.read.failure_handlers import EVERY_JOB
 from embedq.support.fork import on_fork
+from embedq.support.imports import imported_module
 from embedq.support.unknown_names import explain_attributes, explain_keywords
 from embedq.workers.origin import current_origin
 from embedq.workers.registry import Consumers, FairnessCheck
@@ -956,3 +957,6 @@ def configure_brokers(configure: Callable[[Broker], object]) -> None:
 def _close_all() -> None:
     for broker in list(_brokers):
         broker.close_at_exit()
+    # The wait comes last, because running consumers would use attempts on refused calls.
+    if executors := imported_module("embedq.support.executors"):
+        executors.wait_for_fallback_calls()

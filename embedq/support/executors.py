@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
@@ -15,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
+from embedq.clock import SystemClock
 from embedq.errors import join_hint
 from embedq.support.locks import new_lock
 
@@ -28,10 +28,8 @@ T = TypeVar("T")
 
 #: The largest size of asyncio's default executor.
 _LOOP_THREADS: Final = 32
-#: The interval at which an exit guard checks for threads of the application, and its last wait.
-_EXIT_WAIT_S: Final = 1.0
-#: Longer than the exit guards and the exit take after the application's last thread has ended.
-_REFUSAL_DELAY_S: Final = 3 * _EXIT_WAIT_S
+#: How long the exit waits for calls on fallback threads. A call may need a closed broker.
+_EXIT_WAIT_S: Final = 2.0
 #: The message of `ThreadPoolExecutor`, for which a host leaves the request to the next host.
 _REFUSAL: Final = "cannot schedule new futures after shutdown"
 _REFUSAL_ENDINGS: Final = ("interpreter shutdown", "after shutdown")
@@ -49,8 +47,8 @@ class _Call(NamedTuple):
                 self.future.set_exception(error)
 
 
-class _ExitGuard(threading.Thread):
-    """Makes Python wait for a pool's thread at exit, without keeping the pools open."""
+class _FallbackThread(threading.Thread):
+    """Runs the calls that `ThreadPoolExecutor` has refused."""
 
 
 class ThreadPool(futures.Executor):
@@ -77,27 +75,20 @@ class ThreadPool(futures.Executor):
                     raise
         call = _Call(futures.Future(), partial(fn, *args, **kwargs))
         with self._lock:
-            self._check_open()
+            if self._is_closed or not is_exit_delayed():
+                raise RuntimeError(_REFUSAL)
             if len(self._threads) < self._size:
                 self._start_thread()
-                self._check_open()  # Python may have stopped waiting before the guard started.
             self._calls.append(call)
         return call.future
 
-    def _check_open(self) -> None:
-        if self._is_closed or not is_exit_delayed():
-            raise RuntimeError(_REFUSAL)
-
     def _start_thread(self) -> None:
         # Threads that a call starts inherit `daemon`, and must not prevent the exit.
-        thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        thread = _FallbackThread(target=self._work, name=self._name, daemon=True)
         try:
             with join_hint():
                 thread.start()
             self._threads.add(thread)
-            _ExitGuard(
-                target=partial(_join, thread), name="embedq-exit-guard", daemon=False
-            ).start()
         except RuntimeError as error:
             if threading.main_thread().is_alive():  # An ordinary exit is joining idle executors.
                 raise RuntimeError(_REFUSAL) from error
@@ -127,25 +118,21 @@ class ThreadPool(futures.Executor):
                 thread.join()
 
 
-def _join(thread: threading.Thread) -> None:
-    """Wait for a pool's thread. The wait is limited, because its call may need a closed pool."""
-    while thread.is_alive() and is_exit_delayed():
-        thread.join(_EXIT_WAIT_S)
-    thread.join(_EXIT_WAIT_S)
+def wait_for_fallback_calls() -> None:
+    """Let the calls on fallback threads finish before the process exits, for a limited time."""
+    deadline = SystemClock.monotonic() + _EXIT_WAIT_S
+    for thread in threading.enumerate():
+        if isinstance(thread, _FallbackThread) and thread.is_alive():
+            thread.join(deadline - SystemClock.monotonic())
 
 
 def is_exit_delayed() -> bool:
     """Return whether the application has a non-daemon thread besides the main thread."""
     others = set(threading.enumerate()) - {threading.main_thread()}
-    return any(not thread.daemon and not isinstance(thread, _ExitGuard) for thread in others)
+    return any(not thread.daemon for thread in others)
 
 
-def _is_exit_waiting_for_calls() -> bool:
-    has_guard = any(isinstance(thread, _ExitGuard) for thread in threading.enumerate())
-    return has_guard and not is_exit_delayed()
-
-
-def add_fallback_executor(loop: asyncio.AbstractEventLoop, *, runs_handlers: bool = False) -> None:
+def add_fallback_executor(loop: asyncio.AbstractEventLoop) -> None:
     """Give the same fallback to the default executor of a loop that embedq has created.
 
     `set_default_executor` cannot do that, because it needs the import of `ThreadPoolExecutor`.
@@ -157,7 +144,7 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop, *, runs_handlers: boo
         type(loop).set_default_executor(loop, executor)
         fallback = None  # It would bypass the limits of the application's executor.
 
-    def run_with_fallback(
+    def run_in_executor(
         executor: futures.Executor | None, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         try:
@@ -167,18 +154,6 @@ def add_fallback_executor(loop: asyncio.AbstractEventLoop, *, runs_handlers: boo
             is_refused = isinstance(error, ImportError) or str(error).endswith(_REFUSAL_ENDINGS)
             if is_refused and executor is None and fallback is not None:
                 return type(loop).run_in_executor(loop, fallback, func, *args)
-            raise
-
-    def run_in_executor(
-        executor: futures.Executor | None, func: Callable[..., T], *args: object
-    ) -> asyncio.Future[T]:
-        try:
-            return run_with_fallback(executor, func, *args)
-        except RuntimeError as error:
-            if runs_handlers and str(error) == _REFUSAL and _is_exit_waiting_for_calls():
-                # Block the loop until the process has ended. The refusal, or a timeout while
-                # the handler awaits it, would otherwise use an attempt of each message.
-                time.sleep(_REFUSAL_DELAY_S)
             raise
 
     with suppress(AttributeError):  # A third-party loop can be immutable.

@@ -181,11 +181,12 @@ def consume():
 def test_exit_waits_for_a_running_call_and_refuses_further_calls(late):
     script = """
 import atexit, contextlib, threading, time
+from embedq import Broker
 from embedq.support import executors
 
 executors._EXIT_WAIT_S = 3600
-pool, began = executors.ThreadPool(1, "test"), threading.Event()
-atexit.register(print, "exit")
+pool, began, exiting = executors.ThreadPool(1, "test"), threading.Event(), threading.Event()
+atexit.register(lambda: (print("exit"), exiting.set()))
 
 def call():
     threading.Thread(target=threading.Event().wait).start()  # inherits the daemon flag
@@ -193,6 +194,8 @@ def call():
     with contextlib.suppress(RuntimeError):
         while pool.submit(int):
             time.sleep(0.01)
+    exiting.wait()
+    time.sleep(0.2)
     print("finished")
 
 def begin():
@@ -200,41 +203,36 @@ def begin():
     began.wait()
 """
     ended = run([sys.executable, "-c", script + late], capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "finished\nexit\n", "")
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "exit\nfinished\n", "")
 
 
-#: One handler's call delays the exit. Another handler then starts, and its call is refused.
-REFUSED_AT_EXIT = """
-import asyncio, atexit, queue, sys, threading, time
+#: A handler's call begins after the main thread has ended, and still runs at exit.
+CALL_AT_EXIT = """
+import asyncio, atexit, sys, threading, time
 from embedq import Broker, RetryPolicy
 from embedq.support import executors
 
-executors._EXIT_WAIT_S = executors._REFUSAL_DELAY_S = 3600
-broker, began, seen = Broker(sys.argv[1]), threading.Event(), queue.Queue()
-orders = broker.queue("orders", str, retry=RetryPolicy(max_attempts=1))
-reports = broker.queue("reports", str)
+executors._EXIT_WAIT_S = 3600
+broker, began, release = Broker(sys.argv[1]), threading.Event(), threading.Event()
+reports = broker.queue("reports", str, retry=RetryPolicy(max_attempts=2))
 
 def long_call():
     began.set()
-    for thread in threading.enumerate():
-        if thread.name == "late":
-            thread.join()
-    orders.put("tea")
-    print(seen.get())
-    time.sleep(0.5)
+    while broker.running and not release.wait(0.01):
+        pass
+    time.sleep(0.2)
+    print("finished", broker.running or release.is_set())
 
 @reports.consumer
 async def report(body):
     await asyncio.to_thread(long_call)
 
-@orders.consumer(timeout={timeout})
-async def handle(body):
-    seen.put("started")
+@broker.job
+async def flush():
     try:
-        async with asyncio.timeout({own_timeout}):
-            await asyncio.get_running_loop().run_in_executor({executor}, print, "ran")
+        return await asyncio.to_thread(str, "ran")
     except RuntimeError:
-        seen.put("refused")
+        return "refused"
 
 def work():
     threading.main_thread().join()
@@ -242,39 +240,37 @@ def work():
     began.wait()
 
 broker.start()
-threading.Thread(target=work, name="late").start()
+flush.enqueue().result()
+threading.Thread(target=work).start()
 """
 
 
 @pytest.mark.slow
 @needs_late_threads
-@pytest.mark.parametrize("executor", ["None", "executors.ThreadPool(1, 'test')"])
-@pytest.mark.parametrize(("timeout", "own_timeout"), [(0.1, None), (None, 0.1)])
-def test_refused_call_leaves_its_message_in_the_queue_while_the_exit_waits(
-    path, executor, timeout, own_timeout
-):
-    script = REFUSED_AT_EXIT.format(executor=executor, timeout=timeout, own_timeout=own_timeout)
-    ended = run([sys.executable, "-c", script, path], capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "started\n", "")
+def test_consumers_have_stopped_while_the_exit_waits_for_a_call(path):
+    ended = run([sys.executable, "-c", CALL_AT_EXIT, path], capture_output=True, text=True)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "finished False\n", "")
     with Broker(path) as broker:
-        orders = broker.queue("orders", str)
-        assert (orders.dead.list(), [each.body for each in orders.peek(2)]) == ([], [b"tea"])
+        reports = broker.queue("reports", str)
+        assert (reports.dead.list(), [each.body for each in reports.peek(2)]) == ([], [b"long"])
 
 
 @pytest.mark.slow
 @needs_late_threads
-def test_exit_handler_that_waits_for_a_refused_call_gets_the_refusal(path):
-    script = REFUSED_AT_EXIT.format(executor=None, timeout=None, own_timeout=None)
-    script += "executors._REFUSAL_DELAY_S = 1\n"
-    script += "atexit.register(lambda: (print(seen.get()), broker.stop()))"
+def test_running_call_delays_neither_an_exit_handler_nor_other_handlers(path):
+    script = CALL_AT_EXIT + "atexit.register(broker.stop)\natexit.register(release.set)\n"
+    script += "atexit.register(lambda: print(flush.enqueue().result()))"
     ended = run([sys.executable, "-c", script, path], capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "started\nrefused\n", "")
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "refused\nfinished True\n", "")
+    with Broker(path) as broker:
+        reports = broker.queue("reports", str)
+        assert (reports.dead.list(), reports.peek(2)) == ([], [])
 
 
 @pytest.mark.slow
 @needs_late_threads
 def test_endless_call_does_not_prevent_the_exit():
-    script = "from embedq.support.executors import ThreadPool"
+    script = "from embedq import Broker; from embedq.support.executors import ThreadPool"
     script += LATE.format("ThreadPool(1, 'test').submit(threading.Event().wait)")
     ended = run([sys.executable, "-c", script], capture_output=True, text=True)
     assert (ended.returncode, ended.stderr) == (0, "")
