@@ -250,15 +250,19 @@ def sandbox_storage(storage, monkeypatch):
 
 
 @pytest.fixture(scope="session")
-def release_envs(tmp_path_factory):
+def releases_folder(request, tmp_path_factory):
+    """The directory in which all xdist workers share the releases and their bytecode."""
+    base = tmp_path_factory.getbasetemp()
+    return base.parent if hasattr(request.config, "workerinput") else base
+
+
+@pytest.fixture(scope="session")
+def release_envs(releases_folder):
     """For each released version, the environment in which a subprocess imports that release.
 
     Start the subprocess outside the checkout, because its working directory is searched first.
     """
-    return {
-        version: released.environment(tmp_path_factory.mktemp("released"), version)
-        for version in released.COMMITS
-    }
+    return {each: released.environment(releases_folder / each, each) for each in released.COMMITS}
 
 
 @pytest.fixture(scope="session")

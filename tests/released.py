@@ -4,7 +4,9 @@ import io
 import os
 import shutil
 import subprocess
+import tempfile
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -49,8 +51,13 @@ def format_of(version: str) -> int:
 
 
 def environment(folder: Path, version: str) -> dict[str, str]:
-    """Unpack a release into `folder` and return an environment that imports it."""
-    extract(folder, version, "embedq", "pyspark_embedq", "transports")
+    """Unpack a release as `folder`, unless that exists. Return an environment that imports it."""
+    if not folder.exists():
+        unpacked = Path(tempfile.mkdtemp(dir=folder.parent))
+        extract(unpacked, version, "embedq", "pyspark_embedq", "transports")
+        with suppress(OSError):  # Another test process has unpacked it meanwhile.
+            unpacked.rename(folder)
+    assert (folder / "embedq").is_dir(), f"{folder} exists, but contains no release"
     paths = (folder, folder / "transports", STARTUP)
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
 

@@ -9,9 +9,9 @@ from tests.compat import old_files
 
 
 @pytest.fixture(scope="session")
-def old_file(tmp_path_factory, release_envs):
+def old_file(tmp_path_factory, releases_folder, release_envs):
     """A function that returns the `OldFile` of a kind."""
-    first = released.environment(tmp_path_factory.mktemp("released"), released.FORMAT_1_COMMIT)
+    first = released.environment(releases_folder / "format-1", released.FORMAT_1_COMMIT)
     environments = {**release_envs, "format 1": first}
     return cache(lambda kind: old_files.write(tmp_path_factory.mktemp("old"), kind, environments))
 

@@ -1,5 +1,6 @@
 """The stage that runs the last release's tests detects a break, and accepts only listed ones."""
 
+import gc
 import re
 import shutil
 
@@ -14,15 +15,27 @@ FILE = "tests/domain/test_policy.py"
 TEST = f"{FILE}::test_retry_policy_defaults"
 
 
+@pytest.fixture(scope="module")
+def prepared(tmp_path_factory):
+    """The last release's tests. A test modifies only its own copy."""
+    folder = tmp_path_factory.mktemp("last-release")
+    gc.disable()  # As in `run.main`.
+    try:
+        run.prepare(folder)
+    finally:
+        gc.enable()
+    return folder
+
+
 @pytest.mark.slow
-def test_planted_change_of_a_public_default_is_detected(tmp_path):
+def test_planted_change_of_a_public_default_is_detected(prepared, tmp_path):
     def outcome(differences, *paths):
         (tmp_path / "differences.toml").write_text(differences)
         command = run.command(*paths)
         done = processes.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
         return done.returncode, done.stdout + done.stderr
 
-    run.prepare(tmp_path)
+    shutil.copytree(prepared, tmp_path, symlinks=True, dirs_exist_ok=True)
     accepted = f'"{TEST}" = "Jobs were retried too often."'
     code, output = outcome(accepted, FILE)
     assert (code, "[XPASS(strict)]" in output, "1 failed" in output) == (1, True, True), output
@@ -41,13 +54,13 @@ def test_planted_change_of_a_public_default_is_detected(tmp_path):
 
 
 @pytest.mark.slow
-def test_area_that_drops_out_of_the_selection_is_reported(tmp_path):
+def test_area_that_drops_out_of_the_selection_is_reported(prepared, tmp_path):
     def collect():
         command = run.command("--collect-only", "-qq")
         done = processes.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240)
         return done.returncode, set(re.findall(r"(\S+) has \d+, expected at least", done.stderr))
 
-    run.prepare(tmp_path)
+    shutil.copytree(prepared, tmp_path, symlinks=True, dirs_exist_ok=True)
     assert collect() == (pytest.ExitCode.OK, set())
 
     for area in ("workers", "transports/zbus", "jobs", "workflows"):

@@ -67,15 +67,15 @@ print(embedq.__version__, suspend({release!r}, {seeds!r}, {directory!r}))
 @pytest.mark.usefixtures("job_folder")
 @pytest.mark.parametrize("batch", range(SCALE))
 @pytest.mark.parametrize("release", released.since("0.4.0"))
-def test_programs_that_a_release_has_suspended(tmp_path, release, batch):
-    seeds, folder = range(2 * BATCH * batch, 2 * BATCH * (batch + 1)), tmp_path / "release"
+def test_programs_that_a_release_has_suspended(tmp_path, releases_folder, release, batch):
+    seeds = range(2 * BATCH * batch, 2 * BATCH * (batch + 1))
     source = SUSPEND.format(
         root=str(released.ROOT), release=release, seeds=seeds, directory=str(tmp_path)
     )
     version, suspended = subprocess.check_output(
         [sys.executable, "-c", source],
-        env=released.environment(folder, release),
-        cwd=folder,
+        env=released.environment(releases_folder / release, release),
+        cwd=tmp_path,
         text=True,
         timeout=2 * TIMEOUT_S,
     ).split()
