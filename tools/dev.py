@@ -125,8 +125,8 @@ def pytest_arguments(arguments: Sequence[str], *, has_slow_tests: bool = False) 
         return list(arguments)
     workers = "auto"
     if has_slow_tests or {"--tier=all", "--tier=slow", "--tier=remaining"} & set(arguments):
-        # Some of the slower tests wait for timeouts, but most keep a core busy.
-        workers = str(usable_cores() + 1)
+        # Many of the slower tests wait for timeouts or other processes.
+        workers = str(usable_cores() + 2)
     return ["-n", workers, "--dist", "worksteal", *arguments]
 
 

@@ -332,9 +332,9 @@ def test_tests_are_spread_over_the_cores(arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("option", ["--all", "--slow", "--remaining"])
-def test_slower_tests_get_an_additional_worker(option: str, monkeypatch) -> None:
+def test_slower_tests_get_two_additional_workers(option: str, monkeypatch) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1}, raising=False)
-    assert dev.pytest_arguments(dev.TIERS[option])[:2] == ["-n", "3"]
+    assert dev.pytest_arguments(dev.TIERS[option])[:2] == ["-n", "4"]
 
 
 @pytest.mark.parametrize("word", ["-n0", "--numprocesses=3", "--pdb", "-s", "-pno:xdist"])
