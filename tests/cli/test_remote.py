@@ -37,6 +37,8 @@ def test_output_equals_that_of_the_local_command(embedq, tmp_path, monkeypatch):
         job = broker.schedule(every="365d", args=[1])(broker.job(abs, name="abs"))
         handle = job.using(delay="1h").enqueue(-1)
         assert len(broker.jobs.schedules()) == 1
+        # Otherwise, the host could store the consecutive failures between two commands.
+        broker.backend.local_engine.history.save()
         for command in (
             "stats",
             "stats orders",
