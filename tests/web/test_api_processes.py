@@ -44,6 +44,8 @@ with Broker(sys.argv[1], role="host") as broker:
     print("ready", flush=True)
     sys.stdin.read()
 """
+#: Unlike a client, `embedq web` does not wait for the host's server. 0.1.0 lacks this method.
+SERVED_HOST = HOST.replace('queue("orders").stats()', "wait_until_served()")
 BLOCKS = list(blocks((ROOT / "docs/http-api.md").read_text("utf-8")))
 #: The first example in each language.
 GUIDE = {each.info: each.text for each in reversed(BLOCKS)}
@@ -195,7 +197,7 @@ def test_standalone_server_waits_for_a_host_but_never_becomes_one(location, read
             assert_problem(response, 503)
             assert str(location) not in response.text
             assert "start the application" in response.json()["detail"]
-        with python("-c", HOST, location):
+        with python("-c", SERVED_HOST, location):
             assert api.enqueue("shop.add", args=[1, 2]).status_code == 201  # its queue is stored
             reads.clear()
             status = pool.submit(api.status, job_id, wait=60)
