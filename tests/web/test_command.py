@@ -35,7 +35,6 @@ from embedq import Broker
 with Broker(sys.argv[1], role="host") as broker:
     broker.queue("orders").put("in progress")
     delivery = broker.queue("orders").get()
-    broker.wait_until_served()
     print("ready", flush=True)
     sys.stdin.read()
 """
