@@ -1,6 +1,7 @@
 """Every interface gives the same answer, whatever the state of the host."""
 
 import json
+import math
 import os
 import re
 import signal
@@ -194,6 +195,8 @@ def test_frozen_host(location, stack, monkeypatch, name):
     monkeypatch.setattr("embedq.ipc.client.probe._PING_INTERVAL_S", 0.02)
     if name == "commands":  # as for a paused container, whose state is not visible
         monkeypatch.setattr(observer, "is_suspended", lambda _: False)
+    # A lookup would otherwise end the host's session after eight seconds, and release its lock.
+    monkeypatch.setattr("embedq.storage.postgres.election._STUCK_MS", math.inf)
     suspend(host)
     stack.callback(host.send_signal, signal.SIGCONT)
     expected = stored(location, backlog)
