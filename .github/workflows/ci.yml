@@ -22,7 +22,7 @@ jobs:
           && '["full"]'
           || '["default", "static", "macos", "last-release", "slow"]') }}
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ matrix.stage == 'full' && 180 || 75 }}
+    timeout-minutes: ${{ matrix.stage == 'full' && 240 || 75 }}
     # The stages install Debian packages, and some tests need root, mounts and namespaces.
     container:
       image: python:3.11-bookworm
