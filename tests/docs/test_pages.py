@@ -27,8 +27,10 @@ RUNNABLE = [
 ]
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
-#: By folder, as counted by `cat FOLDER/*.md | wc -w`.
-WORD_LIMITS = {"docs": 34_000, "docs/reference": 62_000}
+#: By folder, without the generated pages and the upgrade history.
+WORD_LIMITS = {"docs": 34_000, "docs/reference": 32_000}
+UPGRADE_HISTORY = {"upgrading.md", "older-releases.md"}
+GENERATED = "<!-- Generated from"
 SHELL = {"console", "sh", "shell", "bash"}
 
 
@@ -167,10 +169,13 @@ def test_the_index_lists_every_guide_and_reference_page() -> None:
 
 @pytest.mark.parametrize(("folder", "limit"), WORD_LIMITS.items())
 def test_pages_are_within_the_word_limit(folder: str, limit: int) -> None:
-    words = sum(len(path.read_text("utf-8").split()) for path in ROOT.glob(f"{folder}/*.md"))
+    paths = [path for path in ROOT.glob(f"{folder}/*.md") if path.name not in UPGRADE_HISTORY]
+    texts = [path.read_text("utf-8") for path in paths]
+    words = sum(len(text.split()) for text in texts if GENERATED not in text)
     assert words <= limit, (
-        f"the pages in {folder} have {words:,} words; expected at most {limit:,}. Remove "
-        "repetition. Exact rules and rare details belong in docs/reference, not in a guide."
+        f"the pages in {folder} have {words:,} words; expected at most {limit:,}. Remove or "
+        "move a whole topic, and do not shorten sentences. Exact rules and rare details belong in "
+        "docs/reference, not in a guide."
     )
 
 
