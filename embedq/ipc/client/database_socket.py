@@ -261,6 +261,9 @@ class DatabaseSocket:
     def read_monitor(self) -> None:
         """Do nothing, because `wait` updates `disconnected`."""
 
+    def disconnect_if_frozen(self) -> None:
+        """Do nothing, because the link ends when a frozen host loses its lock."""
+
     def receive_all(self) -> list[bytes]:
         """Return the messages that `wait` has received."""
         messages, self._inbox = self._inbox, []

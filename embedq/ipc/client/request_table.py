@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from operator import attrgetter
 from typing import Any, Final
@@ -138,6 +139,27 @@ class RequestTable:
             pending.cancelled = True
             self.outbox.append(protocol.Cancel(n))
 
+    def forget_unsent_put(self, pending: PendingRequest) -> bool:
+        """Remove a request if it is a put that no host has been sent. Return whether it is."""
+        if pending.sent or not _is_put(pending.frame):
+            return False
+        self._pending.pop(pending.n, None)
+        with suppress(ValueError):  # its caller was interrupted before it was queued
+            self.outbox.remove(pending.frame)
+        return True
+
+    def unqueue_puts(self) -> None:
+        """Remove all puts from the outbox. They stay in flight."""
+        self.outbox = deque(frame for frame in self.outbox if not _is_put(frame))
+
+    def confirming_request(self, message: list[Request]) -> int | None:
+        """Return the number of a request whose response shows that the host has read a message."""
+        frame = message[-1]
+        n = getattr(frame, "n", 0)
+        # The response to a resent or cancelled request can precede this frame.
+        is_first_copy = n > self._resend_up_to and not isinstance(frame, protocol.Cancel)
+        return n if is_first_copy and n in self._pending else None
+
     def next_message(self) -> list[Request]:
         """Remove and return the frames for the next ZeroMQ message."""
         message: list[Request] = []
@@ -241,6 +263,12 @@ def _may_wait(pending: PendingRequest) -> bool:
         return bool(frame.most) and frame.wait_ms != 0
     is_call = isinstance(frame, protocol.Call) and frame.verb != protocol.PUT_BATCHES
     return is_call and pending.idempotent
+
+
+def _is_put(frame: Request) -> bool:
+    if isinstance(frame, protocol.Call):
+        return frame.verb == protocol.PUT_BATCHES
+    return isinstance(frame, protocol.Put | protocol.PutRows)
 
 
 def _size_of(frame: Request) -> int:

@@ -29,6 +29,8 @@ HAS_UNIX_SOCKETS: Final[bool] = True
 
 #: Linux `struct ucred`: pid, uid, gid.
 _CREDENTIALS: Final = struct.Struct("3i")
+#: Linux `struct tcp_info`, up to `tcpi_last_data_recv` in milliseconds.
+_TCP_INFO: Final = struct.Struct("52xI")
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 _MAX_SOCKETS: Final = 64
 
@@ -87,6 +89,26 @@ def has_received_eof(fd: int) -> bool:
     poller = new_poller()
     poller.register(fd, select.POLLRDHUP)
     return bool(poller.poll(0))
+
+
+def is_send_buffer_full(fd: int) -> bool:
+    """Return whether an open socket is not writable."""
+    poller = new_poller()
+    poller.register(fd, WRITABLE)
+    return not poller.poll(0)
+
+
+def seconds_since_receive(fd: int) -> float | None:
+    """Return how long ago a TCP socket last received data, or None if that is unavailable."""
+    if sys.platform != "linux":
+        return None
+    try:
+        with socket.socket(fileno=os.dup(fd)) as copy:
+            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    except OSError:
+        return None
+    milliseconds: int = _TCP_INFO.unpack(info)[0]
+    return milliseconds / 1000
 
 
 def peer_pid(fd: int) -> int | None:

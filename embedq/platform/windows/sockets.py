@@ -108,6 +108,17 @@ def has_received_eof(_fd: int, /) -> bool:
     return False
 
 
+def is_send_buffer_full(fd: int) -> bool:
+    try:
+        return not select.select([], [fd], [], 0)[1]
+    except OSError:
+        return False
+
+
+def seconds_since_receive(_fd: int, /) -> float | None:
+    return None
+
+
 def peer_pid(_fd: int, /) -> int | None:
     return None
 
