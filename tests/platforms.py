@@ -17,6 +17,7 @@ LINUX_FEATURES = {
     "/proc",
     "LD_PRELOAD",
     "SIGSEGV for a stack overflow",  # macOS can send SIGBUS
+    "TCP_INFO",
     "a start method other than spawn by default",
     "file names that are bytes",
     "libstdc++",

@@ -1,0 +1,270 @@
+"""The limit on what a client sends to a host that is not reading."""
+
+import asyncio
+import random
+from contextlib import closing
+
+import msgspec
+import pytest
+
+from embedq.broker.dispositions import ACK
+from embedq.errors import StoreClosed
+from embedq.ipc import protocol
+from embedq.ipc.client import window
+from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.client.window import SendWindow
+from embedq.ipc.host.router import RouterSocket
+from tests.ipc.test_features import host as released_host
+from tests.polling import async_wait_until, wait_until
+from tests.processes import TIMEOUT_S
+from tests.released import VERSIONS
+from tests.routes import socket_only
+
+WINDOW = 4 << 20
+#: Too large to share a message. Three of them fill the window.
+BODY = bytes(WINDOW // 3 + 1)
+
+
+@pytest.fixture(autouse=True)
+def small_window(monkeypatch):
+    monkeypatch.setattr(window, "WINDOW_BYTES", WINDOW)
+
+
+@pytest.fixture
+def peers(scripted):
+    """A scripted host and its client."""
+    host = scripted.host()
+    connection = scripted.connection(host_timeout=None)
+    host.welcome()
+    wait_until(lambda: connection.welcome is not None)
+    return host, connection
+
+
+def put(connection, body=BODY, *, inline=False):
+    def build(n, seen):
+        return protocol.Put(n, 1, 0, [body], seen)
+
+    return connection.send(build, lambda _: None, inline=inline)
+
+
+def received_until(host, kind):
+    """Return the numbers of the puts before the next frame of a type, and that frame."""
+    frame = host.get(kind)
+    numbers = [each.n for each in host.inbox if isinstance(each, protocol.Put)]
+    host.inbox.clear()
+    return numbers, frame
+
+
+def refuse(host, ping):
+    host.send(protocol.ErrorResponse(ping.n, "unsupported_option", "unknown method"))
+
+
+def test_puts_wait_until_the_host_answers_the_ping(peers):
+    host, connection = peers
+    puts = [put(connection) for _ in range(6)]
+    numbers, ping = received_until(host, protocol.Call)
+    assert numbers == [each.n for each in puts[:3]]
+    refuse(host, ping)
+    numbers, _ = received_until(host, protocol.Call)
+    assert numbers == [each.n for each in puts[3:]]
+
+
+def test_response_makes_room_only_for_what_preceded_it(peers):
+    host, connection = peers
+    puts = [put(connection) for _ in range(6)]
+    received_until(host, protocol.Call)
+    host.send(protocol.PutResult(puts[0].n, 1))
+    assert host.get(protocol.Put).n == puts[3].n
+    assert not connection.forget_blocked_put(puts[3])
+    wait_until(lambda: connection.forget_blocked_put(puts[4]))
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_message_above_the_window_passes_and_fills_it(peers, inline):
+    host, connection = peers
+    size = WINDOW - 100 if inline else 3 * WINDOW  # a larger message is never sent inline
+    large = put(connection, bytes(size), inline=inline)
+    small = put(connection, b"x", inline=inline)
+    numbers, ping = received_until(host, protocol.Call)
+    assert numbers == [large.n]
+    refuse(host, ping)
+    assert host.get(protocol.Put).n == small.n
+
+
+def test_next_host_gets_a_whole_window_and_no_forgotten_put(peers, scripted):
+    host, connection = peers
+    puts = [put(connection) for _ in range(6)]
+    received_until(host, protocol.Call)
+    assert connection.forget_blocked_put(puts.pop(3))
+    host.end()
+    host = scripted.host()
+    host.welcome()
+    numbers, ping = received_until(host, protocol.Call)
+    assert numbers == [each.n for each in puts[:3]]
+    refuse(host, ping)
+    assert [host.get(protocol.Put).n for _ in puts[3:]] == [each.n for each in puts[3:]]
+
+
+def test_put_that_an_earlier_host_was_sent_is_not_forgotten(peers, scripted):
+    host, connection = peers
+    puts = [put(connection) for _ in range(6)]
+    refuse(host, received_until(host, protocol.Call)[1])
+    received_until(host, protocol.Call)
+    host.end()
+    host = scripted.host()
+    host.welcome()
+    received_until(host, protocol.Call)
+    assert not any(map(connection.forget_blocked_put, puts))
+
+
+def test_put_is_not_forgotten_while_there_is_no_host(peers):
+    host, connection = peers
+    puts = [put(connection) for _ in range(4)]
+    received_until(host, protocol.Call)
+    host.end()
+    wait_until(lambda: not connection._window.is_full)
+    assert not connection.forget_blocked_put(puts[3])
+
+
+@pytest.mark.parametrize(
+    ("build", "is_forgotten"),
+    [
+        (lambda n, _: protocol.PutRows(n, 1, []), True),
+        (lambda n, _: protocol.Call(n, protocol.PUT_BATCHES, msgspec.Raw(b"\x90")), True),
+        (lambda n, _: protocol.Call(n, "purge", msgspec.Raw(b"\x90")), False),
+        (lambda n, _: protocol.SettleAndClaim(n, []), False),
+    ],
+    ids=["rows", "batches", "call", "settlement"],
+)
+def test_only_puts_are_forgotten(peers, build, is_forgotten):
+    host, connection = peers
+    put(connection, bytes(WINDOW))
+    _, ping = received_until(host, protocol.Call)
+    pending = connection.send(build, lambda _: None)
+    assert connection.forget_blocked_put(pending) == is_forgotten
+    put(connection, b"last")
+    refuse(host, ping)
+    host.get(protocol.Put)
+    assert list(host.inbox) == ([] if is_forgotten else [pending.frame])
+
+
+@pytest.mark.slow
+def test_close_with_a_full_window_sends_acks_but_no_puts(peers):
+    host, connection = peers
+    puts = [put(connection) for _ in range(6)]
+    ack = connection.send(lambda n, _: protocol.SettleAndClaim(n, []), lambda _: None)
+    received_until(host, protocol.Call)
+    connection.close(wait=False)
+    host.get(protocol.Bye)
+    assert list(host.inbox) == [ack.frame]
+    wait_until(lambda: all(isinstance(each.error, StoreClosed) for each in puts))
+
+
+def test_close_sends_the_waiting_puts_to_a_host_that_reads(peers, monkeypatch):
+    monkeypatch.setattr("embedq.ipc.client.connection._CLOSE_WAIT_S", TIMEOUT_S)
+    host, connection = peers
+    puts = [put(connection) for _ in range(5)]
+    _, ping = received_until(host, protocol.Call)
+    connection.close(wait=False)
+    refuse(host, ping)
+    numbers, bye = received_until(host, protocol.Bye)
+    assert numbers == [each.n for each in puts[3:]]
+    host.send(protocol.Ok(bye.n))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_unread_bytes_stay_bounded_and_the_window_always_reopens(seed):
+    """The simulated host reads in order, and responds to some requests late or never."""
+    rng = random.Random(seed)
+    tested = SendWindow()
+    unread, unanswered, pings = [], [], set()
+    for n in range(1, 5_000):
+        if rng.random() < 0.5:
+            if not tested.is_full:
+                assert sum(size for size, _ in unread) < WINDOW
+                size = rng.choice([10, 10_000, WINDOW // 4, 2 * WINDOW])
+                number = rng.choice([n, n, None])
+                tested.add(size, number)
+                unread.append((size, number))
+            elif tested.needs_ping:
+                unread.append((len(tested.add_ping(n)), n))
+                pings.add(n)
+        elif unread and rng.random() < 0.9:
+            _, number = unread.pop(0)
+            if number in pings:
+                tested.confirm(number)
+            elif number is not None:
+                unanswered.append(number)
+        elif unanswered:
+            tested.confirm(unanswered.pop(rng.randrange(len(unanswered))))
+        assert unread or tested.needs_ping or not tested.is_full
+    assert pings
+
+
+@pytest.fixture
+def client(host):
+    engine = RemoteEngine(host.client_path)
+    host.stack.callback(engine.close)
+    engine.open(TIMEOUT_S)
+    return engine
+
+
+def stored(host):
+    leases = host.engine.settle_and_claim(host.group, (), 100).leases
+    return [lease.message.body[:1] for lease in leases]
+
+
+@socket_only
+def test_cancelled_puts_are_stored_only_if_they_fit_into_the_window(host, client, monkeypatch):
+    queue = client.declare("orders", {})
+
+    async def cancel_puts():
+        tasks = [asyncio.create_task(client.aput(queue, b"%d" % n + BODY)) for n in range(8)]
+        await async_wait_until(lambda: client._connection._window.is_full)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    with monkeypatch.context() as stall:
+        stall.setattr(RouterSocket, "receive", lambda _: None)
+        asyncio.run(cancel_puts())
+    host.server._loop.call_soon_threadsafe(host.server._routers[b"l"].read)
+    client.put(queue, b"z")
+    assert stored(host) == [b"0", b"1", b"2", b"z"]
+    assert len(client._connection._requests) == 0
+
+
+def test_puts_that_wait_for_a_full_queue_do_not_block_other_calls(host, client):
+    queue = client.declare("orders", {"max_length": 1})
+    client.put(queue, b"first")
+
+    async def put_and_consume():
+        puts = asyncio.gather(*[client.aput(queue, b"%d" % n + BODY) for n in range(5)])
+        group, received = await asyncio.to_thread(client.group, queue), []
+        for _ in range(6):
+            [lease] = await client.await_claim(group, 1, TIMEOUT_S)
+            received.append(lease.message.body[:1])
+            await client.asettle([(lease, ACK)])
+        await puts
+        return received
+
+    assert sorted(asyncio.run(put_and_consume())) == [b"0", b"1", b"2", b"3", b"4", b"f"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", VERSIONS)
+def test_released_host_reopens_the_window(tmp_path, release_envs, release):
+    path = tmp_path / "q.db"
+    with released_host(path, release_envs[release]), closing(RemoteEngine(path)) as client:
+        client.open(TIMEOUT_S)
+        queue = client.declare("orders", {"max_length": 1})
+        client.put(queue, b"first")
+
+        async def call_behind_waiting_puts():
+            puts = [asyncio.create_task(client.aput(queue, BODY)) for _ in range(7)]
+            await asyncio.sleep(0)  # which queues them
+            assert await client.acall("queues")
+            assert not any(each.done() for each in puts)
+
+        asyncio.run(call_behind_waiting_puts())
+        assert client.handshakes == 1
