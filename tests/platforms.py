@@ -23,6 +23,7 @@ LINUX_FEATURES = {
     "libstdc++",
     "network namespaces",
     "posix_fallocate",
+    "seccomp",
     "the mount command",
 }
 

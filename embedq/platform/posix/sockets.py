@@ -33,6 +33,9 @@ _CREDENTIALS: Final = struct.Struct("3i")
 _TCP_INFO: Final = struct.Struct("52xI")
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 _MAX_SOCKETS: Final = 64
+#: Linux `struct ifreq` with a `sockaddr_in`: the name of an interface, and its IPv4 address.
+_INTERFACE_REQUEST: Final = struct.Struct("16s4x4s16x")
+_SIOCGIFADDR: Final = 0x8915
 
 
 def new_background_loop() -> asyncio.AbstractEventLoop:
@@ -60,6 +63,37 @@ def unix_family() -> int:
 def allow_rebinding(sock: socket.socket) -> None:
     """Let a listener bind a port with closed connections, but not one that is in use."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def can_list_interfaces() -> bool:
+    """Return whether this process may list the network interfaces, which needs netlink on Linux.
+
+    systemd's `RestrictAddressFamilies`, AppArmor and SELinux can forbid it.
+    """
+    if sys.platform == "linux":
+        try:
+            socket.if_nameindex()
+        except OSError:
+            return False
+    return True
+
+
+def interface_address(name: str, /) -> str | None:
+    """Return the IPv4 address of a network interface without netlink, or None if it is unknown."""
+    import fcntl  # noqa: PLC0415  # see `is_supported`
+
+    if sys.platform != "linux":
+        return None
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            response = fcntl.ioctl(
+                probe, _SIOCGIFADDR, _INTERFACE_REQUEST.pack(name.encode(), b"")
+            )
+        except OSError:
+            return None
+    found, address = _INTERFACE_REQUEST.unpack(response)
+    is_truncated = found.rstrip(b"\0") != name.encode()
+    return None if is_truncated else socket.inet_ntoa(address)
 
 
 def reset_at_close(sock: socket.socket, *, on: bool) -> None:

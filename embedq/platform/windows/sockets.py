@@ -88,6 +88,14 @@ def allow_rebinding(_sock: socket.socket, /) -> None:
     """
 
 
+def can_list_interfaces() -> bool:
+    return True
+
+
+def interface_address(_name: str, /) -> str | None:
+    return None
+
+
 def reset_at_close(sock: socket.socket, *, on: bool) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH", on, 0))
 
