@@ -8,16 +8,21 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from embedq import Broker
 from embedq.broker.host import open_engine
 from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc import runtime_dir
 from embedq.ipc.progress.table import ProgressTable
 from embedq.platform.permissions import access_of, current_user, user_id
 from tests.platforms import WINDOWS, needs
+from tests.processes import TIMEOUT_S
+
+URL = "postgresql://db/shop"
 
 
 @needs("Unix sockets")
@@ -29,7 +34,7 @@ def test_short_path_uses_a_directory_next_to_the_database() -> None:
     assert len(os.fsencode(socket)) == runtime_dir.MAX_SOCKET_PATH
 
 
-@pytest.mark.parametrize("env", [{}, {"XDG_RUNTIME_DIR": "/run/user/4711"}])
+@pytest.mark.parametrize("env", [{}, {"XDG_RUNTIME_DIR": "/var/tmp"}])
 @needs("Unix sockets")
 def test_long_path_uses_a_hashed_directory(env: dict[str, str]) -> None:
     for length in range(runtime_dir.MAX_SOCKET_PATH - 30, 200):
@@ -76,9 +81,9 @@ def test_fallback_without_a_writable_temporary_directory(
         raise FileNotFoundError("No usable temporary directory found")
 
     monkeypatch.setattr(tempfile, "gettempdir", read_only)
-    named = {"XDG_RUNTIME_DIR": "/run/user/4711"}
+    named = {"XDG_RUNTIME_DIR": "/var/tmp"}
     assert runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, named).is_relative_to(
-        "/run/user/4711"
+        "/var/tmp"
     )
     assert runtime_dir.resolve_runtime_dir("/missing/" + "a" * 150, {}).is_relative_to("/tmp")
 
@@ -236,4 +241,74 @@ def test_shared_memory_is_used_if_only_it_is_writable(monkeypatch):
 
     monkeypatch.setattr("tempfile.gettempdir", fail)
     monkeypatch.setattr(os, "access", lambda path, _: path == "/dev/shm")
-    assert runtime_dir.resolve_runtime_dir("postgresql://db/shop", {}).is_relative_to("/dev/shm")
+    assert runtime_dir.resolve_runtime_dir(URL, {}).is_relative_to("/dev/shm")
+
+
+@contextmanager
+def unprivileged():
+    """Give up the superuser's right to write to every folder."""
+    user = os.geteuid()
+    os.seteuid(user or 4711)
+    try:
+        yield
+    finally:
+        os.seteuid(user)
+
+
+@pytest.fixture
+def read_only_root():
+    with tempfile.TemporaryDirectory(dir="/tmp") as root:
+        Path(root).chmod(0o555)
+        yield Path(root)
+
+
+def resolve_under(root):
+    return runtime_dir.resolve_runtime_dir(URL, {"XDG_RUNTIME_DIR": str(root)})
+
+
+@needs("Unix sockets")
+def test_xdg_runtime_dir_that_is_not_a_folder_is_skipped(runtime_roots):
+    missing, file = (Path(runtime_roots[0], name) for name in ("missing", "file"))
+    file.touch(0o700)
+    for root in (missing, file):
+        assert resolve_under(root) == runtime_dir.resolve_runtime_dir(URL, {})
+    assert not missing.exists()
+
+
+@pytest.mark.parametrize("mode", [0o555, 0o000, 0o666], ids=oct)
+@needs("permission bits")
+def test_xdg_runtime_dir_without_permission_is_skipped(read_only_root, mode):
+    default = runtime_dir.resolve_runtime_dir(URL, {})
+    read_only_root.chmod(mode)
+    with unprivileged():
+        assert resolve_under(read_only_root) == default
+
+
+@needs("permission bits")
+def test_prepared_directory_in_a_read_only_xdg_runtime_dir_is_used(read_only_root):
+    read_only_root.chmod(0o755)
+    (read_only_root / f"embedq-{user_id()}").mkdir()
+    read_only_root.chmod(0o555)
+    with unprivileged():
+        assert resolve_under(read_only_root).is_relative_to(read_only_root)
+
+
+@pytest.mark.skipif(WINDOWS or os.geteuid() != 0, reason="only on a root account")
+def test_superuser_uses_the_xdg_runtime_dir_of_another_user(read_only_root):
+    os.chown(read_only_root, 4711, 4711)
+    assert resolve_under(read_only_root).is_relative_to(read_only_root)
+
+
+@pytest.mark.slow
+@needs("Unix sockets")
+def test_host_and_client_work_with_a_missing_xdg_runtime_dir(
+    storage, location, long_path, monkeypatch
+):
+    monkeypatch.setenv("XDG_RUNTIME_DIR", "/missing/runtime")
+    database = location if storage.is_postgres else long_path
+    with Broker(database, role="host") as host:
+        host.wait_until_served()
+        with Broker(database, role="client") as client:
+            client.queue("orders").put("tea")
+        assert host.queue("orders").get(TIMEOUT_S).body == "tea"
+        assert runtime_dir.find_host(database).endpoint.startswith("ipc://")
