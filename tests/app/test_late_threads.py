@@ -332,6 +332,7 @@ def test_fallback_does_not_bypass_the_default_executor_of_the_application(monkey
 
 
 @pytest.mark.slow
+@needs_late_threads  # Otherwise the host has standby threads, and answers.
 def test_client_gets_the_error_of_a_host_that_can_start_no_threads(tmp_path, path):
     script = "import embedq, sys; broker = embedq.Broker(sys.argv[1]); broker.wait_until_served()"
     script += "; embedq.Broker(sys.argv[1]).queue('q').put(0)"  # starts the writer thread

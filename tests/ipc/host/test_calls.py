@@ -150,8 +150,7 @@ def test_only_subscribed_events_are_forwarded(rpc_host: Host) -> None:
     assert not [each for each in other.inbox if isinstance(each, protocol.Event)]
 
 
-@pytest.mark.slow
-def test_call_during_interpreter_shutdown_is_left_for_the_next_host(
+def test_call_during_interpreter_shutdown_is_answered(
     rpc_host: Host, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     peer = rpc_host.peer()
@@ -159,13 +158,8 @@ def test_call_during_interpreter_shutdown_is_left_for_the_next_host(
         # concurrent.futures sets this flag at interpreter shutdown.
         disposition.setattr("concurrent.futures.thread._shutdown", True)
         disposition.setattr("threading.enumerate", list)  # no thread delays the exit
-        n = peer.n()
-        request = protocol.Call(n, "echo", msgspec.Raw(msgspec.msgpack.encode("x")))
-        peer.send(request)
-        assert not peer.receive(0.2)
+        assert isinstance(call(peer, "echo"), protocol.CallResult)
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
-    peer.send(request)  # simulates the resend to the next host
-    assert isinstance(peer.response_to(n), protocol.CallResult)
 
 
 def test_closing_a_session_removes_its_subscriptions(rpc_host: Host) -> None:

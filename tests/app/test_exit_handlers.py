@@ -1,0 +1,59 @@
+"""A host answers its own process and other processes while its exit handlers run."""
+
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from embedq import Broker
+from tests.app.harness import ROOT
+from tests.app.postgres_cluster import client_location
+from tests.processes import TIMEOUT_S, kill, kill_after, line_of
+from tests.routes import every_store_and_route
+
+
+def resume(process):
+    process.stdin.write("\n")
+    process.stdin.flush()
+
+
+def check_exiting_host(location, route, *options):
+    """Let a process take over, and use it as the host from within and outside its exit handler."""
+    command = [sys.executable, "-m", "tests.app.exiting_host", os.fspath(location), *options]
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    with ExitStack() as stack:
+        with Broker(location, role="host") as first_host:
+            first_host.wait_until_served()
+            host = stack.enter_context(subprocess.Popen(command, cwd=ROOT, text=True, **pipes))
+            stack.callback(kill, host)
+            assert line_of(host) == "connected\n"
+        resume(host)
+        assert line_of(host) == "exiting\n"
+
+        worker = Broker(client_location(location, route), role="client")
+
+        @worker.job(name="double")
+        def double(number: int) -> int:
+            return 2 * number
+
+        with kill_after(host), worker:
+            assert worker.queue("events").stats().length == 1
+            assert double.enqueue(1).result(TIMEOUT_S) == 2
+            resume(host)
+            assert line_of(host) == "42\n"
+            assert [each.body for each in worker.queue("farewells").peek(2)] == [b"goodbye"]
+        _, errors = host.communicate("\n", TIMEOUT_S)
+    assert (host.returncode, errors) == (0, "")
+
+
+@pytest.mark.slow
+@every_store_and_route
+def test_host_answers_during_exit_handlers(location, route):
+    check_exiting_host(location, route)
+
+
+@pytest.mark.slow
+def test_host_answers_during_exit_handlers_if_python_starts_no_threads(path):
+    check_exiting_host(path, "socket", "no-late-threads")
