@@ -26,10 +26,14 @@ def find_programs():
 
 
 class Server:
-    """A server in a temporary directory. PostgreSQL refuses root, so root runs it as nobody."""
+    """A server in a temporary directory. PostgreSQL refuses root, so root runs it as nobody.
 
-    def __init__(self, programs, settings=()):
+    A server that a test suspends needs `new_session`; see `tests.processes.suspend`.
+    """
+
+    def __init__(self, programs, settings=(), *, new_session=False):
         self._programs = programs
+        self._new_session = new_session
         self._settings = [f"--{each}" for each in settings]
         self._numbers = count(1)
         self._process = None
@@ -64,8 +68,18 @@ class Server:
         command.append("-F")  # without fsync, which only a crash of the machine would need
         command += self._settings
         with (self.folder / "log").open("a") as log:
-            self._process = subprocess.Popen([*command, "-p", "5432"], stderr=log, **self._options)
+            self._process = subprocess.Popen(
+                [*command, "-p", "5432"],
+                stderr=log,
+                start_new_session=self._new_session,
+                **self._options,
+            )
         wait_until(lambda: self._accepts_connections(self._process, self.url("postgres")))
+
+    @property
+    def pid(self):
+        """The id of the process that starts all others."""
+        return self._process.pid
 
     def _check_version(self):
         import psycopg
