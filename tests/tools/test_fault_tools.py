@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests import processes
+from tests.platforms import needs
 from tests.reliability.harness.syscall_faults import needs_strace
 
 pytestmark = pytest.mark.reliability
@@ -81,4 +82,29 @@ def test_nthfailure_counts_the_faults_of_each_call():
 
 def test_nthfailure_rejects_an_unknown_operation():
     code, _ = run("nthfailure", "fly")
+    assert code == 2
+
+
+@needs("/proc")
+def test_stalls_reports_a_failed_cell_with_its_seed_and_keeps_its_journal(tmp_path):
+    cell = "sqlite-host-stop-puts-tcp"
+    arguments = ("--only", cell, "--seconds", "0", "--seed", "twice", "--folder", str(tmp_path))
+    code, lines = run("stalls", *arguments, "--planted", "double-puts")
+    assert code == 1
+    assert lines[1].startswith(f"FAILED {cell}")
+    assert lines[2].strip().startswith("put stored twice:")
+    assert lines[-1] == "1 of 1 cells failed [seed twice]"
+    assert list(tmp_path.glob(f"*/{cell}/journal"))
+
+
+@needs("/proc")
+def test_stalls_runs_a_release_as_the_client(tmp_path):
+    arguments = ("--only", "sqlite-sidecar-stop-puts-socket", "--seconds", "0", "--seed", "old")
+    code, lines = run("stalls", *arguments, "--client-release", "0.9.0", "--folder", str(tmp_path))
+    assert code == 0, lines
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_stalls_rejects_a_selection_without_cells():
+    code, _ = run("stalls", "--only", "fly")
     assert code == 2
