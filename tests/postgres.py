@@ -14,7 +14,7 @@ from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
 
 
-def find_programs():
+def find_programs() -> Path | None:
     """Return the directory of the server programs, or None. Debian keeps them outside PATH."""
     if chosen := os.environ.get("EMBEDQ_TEST_POSTGRES"):
         return Path(chosen)

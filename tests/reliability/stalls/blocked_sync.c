@@ -1,14 +1,16 @@
 /* A preloaded library that delays fsync and fdatasync while another process has locked the file
-   sync.lock in the working directory. */
+   that the environment variable STALLS_SYNC_LOCK names. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <stdlib.h>
 #include <sys/file.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
 static int wait_and_sync(long number, int descriptor) {
-    int lock = open("sync.lock", O_RDONLY | O_CLOEXEC);
+    const char *path = getenv("STALLS_SYNC_LOCK");
+    int lock = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (lock >= 0) {
         while (flock(lock, LOCK_SH) != 0 && errno == EINTR)
             continue;

@@ -22,7 +22,7 @@ from tests.postgres import Server, find_programs
 from tests.processes import STARTUP, TIMEOUT_S
 from tests.reliability.stalls.cells import Cell
 from tests.reliability.stalls.journal import Journal
-from tests.reliability.stalls.methods import build_sync_library
+from tests.reliability.stalls.methods import sync_environment
 
 ROLES = ("host", "client")
 POLL_S = 0.1
@@ -52,7 +52,7 @@ class Deployment:
             "XDG_RUNTIME_DIR": str(self.folder),
         }
         if (role, self.cell.store, self.cell.method) == ("host", "sqlite", "commit"):
-            environment["LD_PRELOAD"] = str(build_sync_library(self.folder))
+            environment |= sync_environment(self.folder)
         with (self.folder / f"{role}.log").open("w") as log:
             self._processes[role] = process = subprocess.Popen(
                 [sys.executable, "-m", "tests.reliability.stalls.application", role],

@@ -17,6 +17,7 @@ from tests.polling import wait_until
 from tests.postgres import Server
 
 POLL_S = 0.05
+SYNC_LOCK = "sync.lock"
 
 
 @contextmanager
@@ -66,17 +67,17 @@ def suspended_server(server: Server) -> Iterator[None]:
         yield
 
 
-def build_sync_library(folder: Path) -> Path:
-    """Compile the library that `blocked_syncs` needs, and return the value for LD_PRELOAD."""
+def sync_environment(folder: Path) -> dict[str, str]:
+    """Compile the library that `blocked_syncs` needs, and return the variables that load it."""
     source, library = Path(__file__).with_name("blocked_sync.c"), folder / "blocked_sync.so"
     processes.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-    return library
+    return {"LD_PRELOAD": str(library), "STALLS_SYNC_LOCK": str(folder / SYNC_LOCK)}
 
 
 @contextmanager
 def blocked_syncs(folder: Path) -> Iterator[None]:
-    """Block the syncs of the processes that run in `folder` and have preloaded the library."""
-    with (folder / "sync.lock").open("w") as lock:
+    """Block the syncs of the processes that have the `sync_environment` of `folder`."""
+    with (folder / SYNC_LOCK).open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
