@@ -3,11 +3,13 @@
 import os
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack
 
 import pytest
 
 from embedq import Broker
+from embedq.support.executors import HostThreadPool
 from tests.app.harness import ROOT
 from tests.app.postgres_cluster import client_location
 from tests.processes import TIMEOUT_S, kill, kill_after, line_of
@@ -57,3 +59,15 @@ def test_host_answers_during_exit_handlers(location, route):
 @pytest.mark.slow
 def test_host_answers_during_exit_handlers_if_python_starts_no_threads(path):
     check_exiting_host(path, "socket", "no-late-threads")
+
+
+def test_pool_of_a_host_that_starts_during_the_exit_needs_no_standby_thread(monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    with monkeypatch.context() as python_3_12_1:
+        python_3_12_1.setattr("embedq.support.executors._STARTS_LATE_THREADS", False)
+        python_3_12_1.setattr(threading.Thread, "start", refuse)
+        pool = HostThreadPool(1, "embedq-call")
+    with pool:
+        assert pool.submit(abs, -1).result(TIMEOUT_S) == 1

@@ -162,6 +162,41 @@ def test_call_during_interpreter_shutdown_is_answered(
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
 
 
+def begin_call_and_exit(rpc_host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[Peer, int]:
+    """Start a call that is not idempotent, and then stop the server as the process exits."""
+    peer = rpc_host.peer()
+    n = peer.n()
+    peer.send(protocol.Call(n, "waiting", msgspec.Raw(b"\x90")))
+    wait_until(lambda: rpc_host.server._requests.calls.unrepeatable)
+    monkeypatch.setattr(threading.main_thread(), "is_alive", lambda: False)
+    stopping = threading.Thread(target=rpc_host.server.stop)
+    stopping.start()
+    rpc_host.stack.callback(stopping.join)
+    return peer, n
+
+
+def test_exiting_host_finishes_a_call_that_is_not_idempotent_and_starts_no_other(
+    rpc_host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("embedq.ipc.host.server._EXIT_DEADLINE_S", 20)
+    peer, n = begin_call_and_exit(rpc_host, monkeypatch)
+    wait_until(lambda: rpc_host.server._postponed is not None)
+    peer.send(protocol.Call(peer.n(), "waiting", msgspec.Raw(b"\x90")))
+    assert isinstance(call(peer, "unknown"), protocol.ErrorResponse)  # the host has read both
+    assert rpc_host.server._requests.calls.unrepeatable == 1
+    GATE.set()
+    assert isinstance(peer.response_to(n), protocol.CallResult)
+
+
+def test_exiting_host_waits_for_a_call_only_until_the_deadline(
+    rpc_host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("embedq.ipc.host.server._EXIT_DEADLINE_S", 0.05)
+    peer, n = begin_call_and_exit(rpc_host, monkeypatch)
+    peer.get(protocol.Shutdown)
+    assert n not in [getattr(each, "n", None) for each in peer.inbox]
+
+
 def test_closing_a_session_removes_its_subscriptions(rpc_host: Host) -> None:
     peer = rpc_host.peer()
     peer.send(protocol.Subscribe(["paused"]))
