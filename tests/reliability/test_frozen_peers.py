@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker, Limits
+from embedq.ipc.client import connection, dealer
 from embedq.ipc.host import responsiveness
-from embedq.ipc.liveness import BLOCKED_CHECKS
 from tests.app.postgres_cluster import on_another_machine
 from tests.ipc.tcp import free_port, make_keys
 from tests.platforms import needs
@@ -100,7 +100,7 @@ def test_client_that_holds_its_gil_stays_connected(receiver):
     print(file=process.stdin, flush=True)
     assert line_of(process) == "holding\n"
     scans.put(BODY)
-    enough_s = session.silent_s + BLOCKED_CHECKS + 2
+    enough_s = session.silent_s + responsiveness._FROZEN_CLIENT_CHECKS + 2
     wait_until(lambda: session.silent_s >= enough_s or not session.is_connected)
     print(file=process.stdin, flush=True)
     assert line_of(process).split() == [str(len(BODY)), "1"]
@@ -126,6 +126,12 @@ def test_large_put_reaches_the_successor_of_a_frozen_host(location, start, expec
         assert scans.stats().length == 1
 
 
+def test_client_waits_as_long_as_a_frozen_host_can_keep_its_lock():
+    """An earlier disconnect would fail the calls that are unsafe to repeat, and gain nothing."""
+    driver = pytest.importorskip("embedq.storage.postgres.driver")
+    assert (dealer._FROZEN_HOST_CHECKS - 1) * connection.TICK_S >= driver.SILENCE_S
+
+
 @pytest.mark.parametrize(
     ("storage", "release"), [("sqlite", None), ("postgres", "0.9.0")], indirect=["storage"]
 )
@@ -133,7 +139,7 @@ def test_large_put_keeps_waiting_for_a_file_host_or_an_older_one(
     location, start, release_envs, release, monkeypatch
 ):
     """No process can replace the first, and a disconnect could abort the second."""
-    monkeypatch.setattr("embedq.ipc.client.dealer.BLOCKED_CHECKS", 1)
+    monkeypatch.setattr("embedq.ipc.client.dealer._FROZEN_HOST_CHECKS", 1)
     monkeypatch.setattr("embedq.ipc.client.engine._IDLE_TICK_S", 0.05)
     monkeypatch.setattr("embedq.ipc.client.connection.TICK_S", 0.05)
     host = start_host(start, location, release_envs.get(release))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from operator import attrgetter
 from typing import Any, Final
@@ -24,6 +23,9 @@ _MESSAGE_FRAMES: Final = 1_000
 _MAX_ABANDONED: Final = 4_096
 #: How often a host without a stated limit may disconnect during a large request before that fails.
 _MAX_DISCONNECTS: Final = 3
+#: Forgotten puts leave the outbox together, once they hold this much memory per queued frame.
+#: Searching the outbox for each of them would take quadratic time.
+_FORGOTTEN_BYTES_PER_FRAME: Final = 1 << 10
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -61,7 +63,16 @@ class PendingRequest:
 class RequestTable:
     """A session's in-flight requests and unsent frames. Guarded by the connection's lock."""
 
-    __slots__ = ("_last", "_pending", "_resend_up_to", "_seen", "abandoned", "direct", "outbox")
+    __slots__ = (
+        "_forgotten_bytes",
+        "_last",
+        "_pending",
+        "_resend_up_to",
+        "_seen",
+        "abandoned",
+        "direct",
+        "outbox",
+    )
 
     def __init__(self) -> None:
         self._pending: dict[int, PendingRequest] = {}
@@ -69,6 +80,8 @@ class RequestTable:
         self._resend_up_to = 0
         self._seen = 0  # the latest watermark, which never decreases
         self.outbox: deque[Request] = deque()
+        #: The size of the forgotten puts that may still be in the outbox, or 0 if there are none.
+        self._forgotten_bytes = 0
         #: The requests that failed in this process after they were sent, and that the host may
         #: still be running. The value is the group ID of a claim, and otherwise None.
         self.abandoned: dict[int, int | None] = {}
@@ -143,14 +156,20 @@ class RequestTable:
         """Remove a request if it is a put that no host has been sent. Return whether it is."""
         if pending.sent or not _is_put(pending.frame):
             return False
+        # The constant makes even empty puts leave once they are half of the outbox.
+        self._forgotten_bytes += _size_of(pending.frame) + 2 * _FORGOTTEN_BYTES_PER_FRAME
         self._pending.pop(pending.n, None)
-        with suppress(ValueError):  # its caller was interrupted before it was queued
-            self.outbox.remove(pending.frame)
+        if self._forgotten_bytes >= len(self.outbox) * _FORGOTTEN_BYTES_PER_FRAME:
+            self._unqueue_forgotten_puts()
         return True
 
-    def unqueue_puts(self) -> None:
-        """Remove all puts from the outbox. They stay in flight."""
-        self.outbox = deque(frame for frame in self.outbox if not _is_put(frame))
+    def _unqueue_forgotten_puts(self) -> None:
+        self.outbox = deque(
+            frame
+            for frame in self.outbox
+            if not _is_put(frame) or getattr(frame, "n", 0) in self._pending
+        )
+        self._forgotten_bytes = 0
 
     def confirming_request(self, message: list[Request]) -> int | None:
         """Return the number of a request whose response shows that the host has read a message."""
@@ -162,6 +181,8 @@ class RequestTable:
 
     def next_message(self) -> list[Request]:
         """Remove and return the frames for the next ZeroMQ message."""
+        if self._forgotten_bytes:
+            self._unqueue_forgotten_puts()
         message: list[Request] = []
         size = 0
         while self.outbox and len(message) < _MESSAGE_FRAMES and size < _MESSAGE_BYTES:

@@ -2,16 +2,17 @@
 
 import asyncio
 import random
+from collections import deque
 from contextlib import closing
 
 import msgspec
 import pytest
 
 from embedq.broker.dispositions import ACK
-from embedq.errors import StoreClosed
 from embedq.ipc import protocol
-from embedq.ipc.client import window
+from embedq.ipc.client import request_table, window
 from embedq.ipc.client.engine import RemoteEngine
+from embedq.ipc.client.request_table import PendingRequest, RequestTable
 from embedq.ipc.client.window import SendWindow
 from embedq.ipc.host.router import RouterSocket
 from tests.ipc.test_features import host as released_host
@@ -148,28 +149,49 @@ def test_only_puts_are_forgotten(peers, build, is_forgotten):
     assert list(host.inbox) == ([] if is_forgotten else [pending.frame])
 
 
-@pytest.mark.slow
-def test_close_with_a_full_window_sends_acks_but_no_puts(peers):
+def test_close_with_a_full_window_sends_the_waiting_requests_in_order(peers):
     host, connection = peers
     puts = [put(connection) for _ in range(6)]
     ack = connection.send(lambda n, _: protocol.SettleAndClaim(n, []), lambda _: None)
     received_until(host, protocol.Call)
+    assert connection.forget_blocked_put(puts.pop(4))
     connection.close(wait=False)
-    host.get(protocol.Bye)
-    assert list(host.inbox) == [ack.frame]
-    wait_until(lambda: all(isinstance(each.error, StoreClosed) for each in puts))
-
-
-def test_close_sends_the_waiting_puts_to_a_host_that_reads(peers, monkeypatch):
-    monkeypatch.setattr("embedq.ipc.client.connection._CLOSE_WAIT_S", TIMEOUT_S)
-    host, connection = peers
-    puts = [put(connection) for _ in range(5)]
-    _, ping = received_until(host, protocol.Call)
-    connection.close(wait=False)
-    refuse(host, ping)
-    numbers, bye = received_until(host, protocol.Bye)
-    assert numbers == [each.n for each in puts[3:]]
+    bye = host.get(protocol.Bye)
+    assert [each.n for each in host.inbox] == [each.n for each in [*puts[3:], ack]]
     host.send(protocol.Ok(bye.n))
+
+
+@pytest.mark.parametrize("size", [0, 2_000, 100_000])
+def test_forgetting_puts_takes_linear_time_and_releases_their_bodies(size, monkeypatch):
+    count, body, table = 2_000, bytes(size), RequestTable()
+    puts = []
+    for _ in range(count):
+        n = table.next_number()
+        frame = protocol.Put(n, 1, 0, [body], 0)
+        puts.append(PendingRequest(n, frame, lambda _: None, idempotent=True))
+        table.add(puts[-1])
+    visited = []
+
+    class CountingDeque(deque):
+        def __iter__(self):
+            visited.append(len(self))
+            return super().__iter__()
+
+        def remove(self, frame):
+            visited.append(len(self))
+            super().remove(frame)
+
+    monkeypatch.setattr(request_table, "deque", CountingDeque)
+    table.outbox = CountingDeque(table.outbox)
+    random.Random(0).shuffle(puts)
+    kept = puts.pop()
+    for pending in puts:
+        assert table.forget_unsent_put(pending)
+        forgotten = len(table.outbox) - len(table)
+        assert forgotten <= len(table)
+        assert forgotten * size <= 1024 * len(table.outbox)
+    assert sum(visited) <= count * (4 + size // 1024)
+    assert table.next_message() == [kept.frame]
 
 
 @pytest.mark.parametrize("seed", range(3))
