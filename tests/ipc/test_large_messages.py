@@ -136,7 +136,7 @@ def test_concurrent_results_above_the_unsent_limit_keep_the_session(connect, rou
 def test_transfer_may_take_longer_than_the_heartbeat_timeout(connect, direction, monkeypatch):
     # The send buffer is full for the whole transfer, but the client is not frozen.
     monkeypatch.setattr("embedq.ipc.host.responsiveness._CHECK_CONNECTION_AFTER_S", 0)
-    monkeypatch.setattr("embedq.ipc.host.responsiveness.BLOCKED_CHECKS", 2)
+    monkeypatch.setattr("embedq.ipc.host.responsiveness._FROZEN_CLIENT_CHECKS", 2)
     bytes_per_s = 8 * MIB
     size = bytes_per_s * (dealer.HEARTBEAT_MS + dealer.HEARTBEAT_TIMEOUT_MS + 1000) // 1000
     client = connect(Limits(), bytes_per_s)
