@@ -61,6 +61,49 @@ def test_host_answers_during_exit_handlers_if_python_starts_no_threads(path):
     check_exiting_host(path, "socket", "no-late-threads")
 
 
+LARGE_MESSAGES_AT_EXIT = """
+import atexit, os, sys
+from embedq import Broker
+
+broker = Broker(sys.argv[1], role=sys.argv[2])
+queue = broker.queue("large", bytes)
+queue.stats()
+
+@atexit.register
+def finish():
+    print("exiting", flush=True)
+    sys.stdin.readline()
+    queue.put(os.urandom(2 << 20))
+
+queue.put(os.urandom(2 << 20))
+print("connected", flush=True)
+sys.stdin.readline()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("role", "other_role"), [("host", "client"), ("client", "host")])
+def test_large_messages_pass_during_exit_handlers(path, role, other_role):
+    """A send without copying would register an exit handler of pyzmq, which forbids more."""
+    command = [sys.executable, "-c", LARGE_MESSAGES_AT_EXIT, os.fspath(path), role]
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    with ExitStack() as stack:
+        broker = Broker(path, role=other_role)
+        if other_role == "host":
+            stack.enter_context(broker).wait_until_served()
+        process = stack.enter_context(subprocess.Popen(command, cwd=ROOT, text=True, **pipes))
+        stack.callback(kill, process)
+        assert line_of(process) == "connected\n"
+        stack.callback(broker.stop)
+        for expected in ("exiting\n", ""):
+            assert len(broker.queue("large", bytes).peek(1)[0].body) == 2 << 20
+            resume(process)
+            assert process.stdout.readline() == expected
+        assert (process.wait(TIMEOUT_S), process.stderr.read()) == (0, "")
+    with Broker(path) as reopened:
+        assert reopened.queue("large", bytes).stats().length == 2
+
+
 def test_pool_of_a_host_that_starts_during_the_exit_needs_no_standby_thread(monkeypatch):
     def refuse(_thread):
         raise RuntimeError("can't create new thread at interpreter shutdown")
