@@ -18,7 +18,8 @@ from tests.docs.markdown import ROOT, blocks
 from tests.polling import wait_until
 from tests.workers.process_app import is_running
 
-GUIDE = list(blocks((ROOT / "docs/spark-jobs.md").read_text("utf-8")))
+PAGE = (ROOT / "docs/spark-jobs.md").read_text("utf-8")
+GUIDE = list(blocks(PAGE.partition("\n## Interruptions\n")[0]))
 *APPLICATION, ENQUEUE, CANCEL = [block.text for block in GUIDE if block.info.startswith("python")]
 (SUBMIT,) = [shlex.split(block.text) for block in GUIDE if block.info == "sh"]
 WAIT_S = 280
