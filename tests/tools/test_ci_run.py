@@ -29,6 +29,7 @@ def run(tmp_path):
     (tmp_path / ".ci" / "install-postgresql").write_text("EMBEDQ_TEST_POSTGRES=bin\n")
     names = [f"bin/{name}" for name in ("python3", "micromamba", "postgres")]
     names += [f".venv-{name}/bin/python" for name in ("conda", "embedding", "newest", "lowest")]
+    names.append(".venv/bin/python")
     for file in map(tmp_path.joinpath, names):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(PROGRAM)
