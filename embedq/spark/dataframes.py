@@ -8,6 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from embedq.errors import InvalidOption, invalid_value
+from embedq.jobs.job import Job
+from embedq.jobs.named import NamedJob
 from embedq.payload import CONTENT_TYPES, JSON
 from embedq.spark.datasource.options import invalid_option, parse_read_options, resolve_options
 from embedq.spark.dependencies import require_data_source
@@ -123,9 +125,10 @@ def write(
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
-        InvalidOption: The type has no Spark equivalent.
+        InvalidOption: The type has no Spark equivalent, or `queue` is a job.
         InvalidPayload: The columns do not match the type.
     """
+    _check_not_a_job(queue)
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).write.format("embedq")
     settings = resolve_options(queue, options, "queue")
@@ -175,18 +178,30 @@ def write_stream(
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
-        InvalidOption: The type has no Spark equivalent, or `output_mode` is not "append".
+        InvalidOption: As for `write`, or `output_mode` is not "append".
         InvalidPayload: The columns do not match the type.
     """
     if output_mode.lower() != "append":
         hint = "for other modes, call write() in foreachBatch with sinkId and batchId"
         raise invalid_value("output_mode", output_mode, "'append'", hint)
+    _check_not_a_job(queue)
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).writeStream.format("embedq")
     writer = writer.options(
         **resolve_options(queue, options, "queue"), checkpointLocation=os.fspath(checkpoint)
     )
     return (writer.trigger(**trigger) if trigger else writer).outputMode(output_mode).start()
+
+
+def _check_not_a_job(queue: object) -> None:
+    if isinstance(queue, Job | NamedJob):
+        raise InvalidOption(
+            f"queue must be a Queue or a mapping of options, got the job {queue.name!r}",
+            hint='to enqueue one job per row, select lit(job.name).alias("job") and '
+            'struct(...).alias("kwargs"), and write them to the queue of the job; '
+            "see docs/spark.md#one-job-per-row",
+            argument="queue",
+        )
 
 
 def _shape(queue: object, schema: object) -> shapes.Shape | None:

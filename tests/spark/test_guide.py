@@ -1,8 +1,35 @@
-"""The examples of docs/spark.md."""
+"""The examples of docs/spark.md, and the errors that refer to that guide."""
 
-from tests.docs.markdown import ROOT, blocks
+from contextlib import contextmanager
+
+import pytest
+
+import embedq.spark as eq
+from embedq import Broker, InvalidOption
+from tests.docs.markdown import ROOT, anchors, blocks
+from tests.processes import TIMEOUT_S
 
 GUIDE = (ROOT / "docs/spark.md").read_text("utf-8")
+
+
+def run_example(heading, **variables):
+    """Execute the first code block after a heading, and return its variables."""
+    variables["__name__"] = __name__
+    exec(next(blocks(GUIDE.partition(f"# {heading}\n")[2])).text, variables)
+    return variables
+
+
+@contextmanager
+def refers_to(anchor):
+    """Expect an InvalidOption whose hint names a section of the guide."""
+    with pytest.raises(InvalidOption) as caught:
+        yield
+    assert caught.value.hint.endswith(f"docs/spark.md#{anchor}")
+    assert anchor in anchors(GUIDE)
+
+
+def stream_of(spark):
+    return spark.readStream.format("rate").load()
 
 
 def test_first_example_copies_an_order_that_is_put_as_the_query_starts(
@@ -22,3 +49,28 @@ def test_first_example_copies_an_order_that_is_put_as_the_query_starts(
         query.stop()
         variables["broker"].stop()
     assert copied == [order(2, 250), order(3, 900)]
+
+
+def test_recipe_enqueues_one_job_per_row(spark, path):
+    rows = "(1, DATE '2026-01-01', 40), (2, DATE '2026-01-02', 250)"
+    unpaid = spark.sql(f"SELECT * FROM VALUES {rows} AS unpaid(number, due, total)")
+    broker, printed = Broker(path), []
+    run_example(
+        "One job per row", broker=broker, unpaid=unpaid, write=eq.write, print=printed.append
+    )
+    with broker:
+        broker.join(timeout=TIMEOUT_S)
+    assert sorted(printed) == ["Order 1 was due on 01 January", "Order 2 was due on 02 January"]
+
+
+def test_writing_to_a_job_refers_to_the_recipe(spark, path, tmp_path):
+    broker = Broker(path)
+
+    @broker.job
+    def remind(id: int) -> None: ...
+
+    for job in (remind, broker.jobs.named("remind")):
+        with refers_to("one-job-per-row"):
+            eq.write(spark.range(1), job)
+        with refers_to("one-job-per-row"):
+            eq.write_stream(stream_of(spark), job, checkpoint=tmp_path / "checkpoint")
