@@ -12,6 +12,7 @@ from embedq.jobs.job import Job
 from embedq.jobs.named import NamedJob
 from embedq.payload import CONTENT_TYPES, JSON
 from embedq.spark.datasource.options import invalid_option, parse_read_options, resolve_options
+from embedq.spark.datasource.scanner import check_outside_sandbox
 from embedq.spark.dependencies import require_data_source
 from embedq.spark.sessions import register
 
@@ -125,13 +126,13 @@ def write(
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
-        InvalidOption: The type has no Spark equivalent, or `queue` is a job.
+        InvalidOption: The type has no Spark equivalent, or `queue` is a job or is in a sandbox.
         InvalidPayload: The columns do not match the type.
     """
     _check_not_a_job(queue)
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).write.format("embedq")
-    settings = resolve_options(queue, options, "queue")
+    settings = _write_options(queue, options)
     if "batchid" in settings and (root := _checkpoint_of(df.sparkSession, settings["batchid"])):
         settings["checkpointlocation"] = root
     writer.mode("append").options(**settings).save()
@@ -188,7 +189,7 @@ def write_stream(
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).writeStream.format("embedq")
     writer = writer.options(
-        **resolve_options(queue, options, "queue"), checkpointLocation=os.fspath(checkpoint)
+        **_write_options(queue, options), checkpointLocation=os.fspath(checkpoint)
     )
     return (writer.trigger(**trigger) if trigger else writer).outputMode(output_mode).start()
 
@@ -202,6 +203,14 @@ def _check_not_a_job(queue: object) -> None:
             "see docs/spark.md#one-job-per-row",
             argument="queue",
         )
+
+
+def _write_options(queue: object, overrides: Mapping[str, object]) -> dict[str, str]:
+    options = resolve_options(queue, overrides, "queue")
+    if "endpoint" in options:
+        # The tasks check this too, but Spark reports their errors inside a Java stack trace.
+        check_outside_sandbox(options["endpoint"], "endpoint")
+    return options
 
 
 def _shape(queue: object, schema: object) -> shapes.Shape | None:

@@ -6,8 +6,10 @@ import pytest
 
 import embedq.spark as eq
 from embedq import Broker, InvalidOption
+from embedq.testing import Sandbox, temporary_databases
 from tests.docs.markdown import ROOT, anchors, blocks
 from tests.processes import TIMEOUT_S
+from tests.spark import direct
 
 GUIDE = (ROOT / "docs/spark.md").read_text("utf-8")
 
@@ -74,3 +76,21 @@ def test_writing_to_a_job_refers_to_the_recipe(spark, path, tmp_path):
             eq.write(spark.range(1), job)
         with refers_to("one-job-per-row"):
             eq.write_stream(stream_of(spark), job, checkpoint=tmp_path / "checkpoint")
+
+
+def test_sandbox_errors_refer_to_temporary_databases(spark, path, tmp_path):
+    queue = Broker(path).queue("numbers")
+    with Sandbox():
+        with refers_to("testing"):
+            eq.write(spark.range(1), queue)
+        with refers_to("testing"):
+            eq.write_stream(stream_of(spark), queue, checkpoint=tmp_path / "checkpoint")
+        rows = eq.read(spark, queue, schema="id long")
+        assert rows.columns == ["id"]
+        with pytest.raises(Exception, match=r"hint: .*embedq_tmp_databases"):
+            rows.collect()
+        with refers_to("testing"):
+            direct.read(queue.spark_options(path=None))
+        with temporary_databases():
+            eq.write(spark.range(7, 8, 1, 1), queue)
+            assert eq.read(spark, queue, schema="id long").collect() == [(7,)]

@@ -28,6 +28,7 @@ from embedq.storage.read import scan
 from embedq.storage.read.legacy import emulate_current_format
 from embedq.storage.read.scan import ScanInfo, ScanRequest, ScanResult, ScanSource
 from embedq.support.database_url import is_postgres_url
+from embedq.support.sandbox_marker import is_sandbox_database
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
@@ -112,6 +113,7 @@ class _FileScanner(_DirectScanner):
 
     def _open(self) -> Connection:
         if not Path(self.path).is_file():
+            check_outside_sandbox(self.path, "path")
             raise InvalidOption(
                 f"path={self.path!r} is not a file on this machine",
                 hint=(
@@ -249,4 +251,16 @@ def connect(endpoint: str, keys: str | None, role: str) -> AbstractContextManage
         with suppress(StoreBusy):  # the connection waits for the server
             _open_postgres(endpoint, keys)
         keys = None
+    check_outside_sandbox(endpoint, "endpoint")
     return connect_admin(endpoint, keys, name=f"spark-{role}")
+
+
+def check_outside_sandbox(location: str, argument: str) -> None:
+    """Raise InvalidOption if `location` is a database that a sandbox keeps in memory."""
+    if is_sandbox_database(location):
+        raise InvalidOption(
+            "Spark cannot read or write a queue in a sandbox, because its database is in memory",
+            hint="test this code with the fixture embedq_tmp_databases, or in "
+            "embedq.testing.temporary_databases(); see docs/spark.md#testing",
+            argument=argument,
+        )
