@@ -1,7 +1,7 @@
 """Immutable value types: drafts, messages, receipts, attempts and dead letters."""
 
 import binascii
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import MappingProxyType, TracebackType
 from typing import Any, Final, Self
 
@@ -15,6 +15,7 @@ from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_key
 from embedq.policy import is_integer
+from embedq.support import spark_errors
 from embedq.support.serializable import Serializable
 
 _DEDUP_WINDOW_MS: Final = round(LIMITS.dedup_window_s * 1000)
@@ -26,6 +27,8 @@ _ERROR_FLOOR: Final = 64
 _ERROR_OVERHEAD: Final = 16
 _ELLIPSIS: Final = "…".encode()
 _FRAMES, _CAUSES, _MEMBERS = 20, 3, 5
+#: The limits for the message of a cause. That of a Spark error has the Java causes too.
+_SUMMARY_CHARS, _SPARK_SUMMARY_BYTES = 200, 1_500
 
 #: The headers of a message whose attempts are unlimited unless the application sets a limit.
 UNLIMITED_BY_DEFAULT: Final[Mapping[str, str]] = MappingProxyType({})
@@ -288,11 +291,14 @@ class ErrorInfo(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=F
     ) -> Self:
         """Create an ErrorInfo that encodes to at most `limit` bytes (minimum 64).
 
-        Truncation keeps the start of the message and the end of the traceback.
+        Truncation keeps the start of the message and the end of the traceback. An error of Spark
+        loses its Java frames first, and keeps the first line of each cause.
         """
         remaining = max(limit, _ERROR_FLOOR) - _ERROR_OVERHEAD
         kind = _head(type, min(_TYPE_BYTES, remaining))
         remaining -= len(kind)
+        if _loses_lines(type, message, traceback, limit):
+            message, traceback = spark_errors.shorten(type, message, traceback, remaining)
         tail = _tail(traceback, remaining)
         text = _head(message, remaining - min(len(tail), remaining // 2))
         tail = _tail(traceback, remaining - len(text))
@@ -301,8 +307,7 @@ class ErrorInfo(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=F
     @classmethod
     def from_exception(cls, error: BaseException, *, limit: int = LIMITS.error_bytes) -> Self:
         """Create an ErrorInfo from an exception, its innermost frames and its causes."""
-        frames = _format_chain(error, limit, [])
-        return cls.capped(_type_name(error), _safe_str(error), frames, limit=limit)
+        return cls.capped(*error_parts(error, limit), limit=limit)
 
     def encode(self) -> bytes:
         """Serialize to MessagePack."""
@@ -318,6 +323,27 @@ class ErrorInfo(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=F
             return msgspec.msgpack.decode(data, type=cls)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             return cls("unreadable", f"the stored error of {len(data)} bytes is damaged: {error}")
+
+
+def error_parts(
+    error: BaseException, limit: int, redact: Callable[[str], str] = str
+) -> tuple[str, str, str]:
+    """Return the arguments of `ErrorInfo.capped` for an exception.
+
+    `redact` applies only to the messages of Spark errors that will be shortened. That removes
+    lines from their middle, after which a secret might not match its pattern.
+    """
+    kind, text = _type_name(error), _safe_str(error)
+    frames = _format_chain(error, limit, [], redact)
+    if _loses_lines(kind, text, frames, limit):
+        text = redact(text)
+    return kind, text, frames
+
+
+def _loses_lines(kind: str, message: str, traceback: str, limit: int) -> bool:
+    """Return whether an error exceeds the limit, and is shortened as an error of Spark."""
+    size = sum(len(_utf8(part[: limit + 1])) for part in (kind, message, traceback))
+    return size + _ERROR_OVERHEAD > limit and spark_errors.has_spark_format(kind, message)
 
 
 def _utf8(text: str) -> bytes:
@@ -356,7 +382,9 @@ def _safe_str(error: BaseException) -> str:
         return f"<str() raised {_type_name(broken)}>"
 
 
-def _format_chain(error: BaseException, limit: int, members: list[BaseException]) -> str:
+def _format_chain(
+    error: BaseException, limit: int, members: list[BaseException], redact: Callable[[str], str]
+) -> str:
     """Format the tracebacks of an exception, its causes and its sub-exceptions, oldest first.
 
     `members` collects the sub-exceptions of all exception groups, to limit their total number.
@@ -367,9 +395,9 @@ def _format_chain(error: BaseException, limit: int, members: list[BaseException]
         if current is None:
             break
         frames = _format_frames(current.__traceback__) + _format_notes(current)
-        parts.append(frames[-limit:] + ("" if current is error else _summary(current)))
+        parts.append(frames[-limit:] + ("" if current is error else _summary(current, redact)))
         if isinstance(current, BaseExceptionGroup) and (
-            text := _format_members(current, limit, members)
+            text := _format_members(current, limit, members, redact)
         ):
             parts.append(text)
         explicit = current.__cause__ is not None or current.__suppress_context__
@@ -378,7 +406,10 @@ def _format_chain(error: BaseException, limit: int, members: list[BaseException]
 
 
 def _format_members(
-    group: BaseExceptionGroup[BaseException], limit: int, members: list[BaseException]
+    group: BaseExceptionGroup[BaseException],
+    limit: int,
+    members: list[BaseException],
+    redact: Callable[[str], str],
 ) -> str:
     text = ""
     for number, member in enumerate(group.exceptions, 1):
@@ -386,7 +417,7 @@ def _format_members(
             break
         members.append(member)
         text += f"Sub-exception {number} of {len(group.exceptions)}:\n"
-        text += _format_chain(member, limit, members) + _summary(member)
+        text += _format_chain(member, limit, members, redact) + _summary(member, redact)
     return text
 
 
@@ -397,8 +428,12 @@ def _format_notes(error: BaseException) -> str:
     return "".join(f"Note: {note}\n" for note in notes if isinstance(note, str))
 
 
-def _summary(error: BaseException) -> str:
-    return f"{_type_name(error)}: {_safe_str(error)[:200]}\n"
+def _summary(error: BaseException, redact: Callable[[str], str]) -> str:
+    kind, text = _type_name(error), _safe_str(error)
+    if len(text) > _SUMMARY_CHARS and spark_errors.has_spark_format(kind, text):
+        text, _ = spark_errors.shorten(kind, redact(text), "", _SPARK_SUMMARY_BYTES)
+        return f"{kind}: {text}\n"
+    return f"{kind}: {text[:_SUMMARY_CHARS]}\n"
 
 
 def _format_frames(traceback: TracebackType | None) -> str:

@@ -35,6 +35,7 @@ from embedq.storage.read import queries
 from embedq.storage.rows import ANY_GROUP, DeadRow
 from embedq.storage.writer import Task
 from embedq.support.humanize import pluralize
+from embedq.support.spark_errors import headline
 
 #: The maximum number of dead letters and of body bytes per transaction.
 DEAD_LETTER_BATCH: Final = 100
@@ -755,7 +756,7 @@ def _emit_dead(engine: Core, group: GroupState, op: MoveToDead, *, logged: bool)
     detail = op.detail
     if op.reason is Reason.MAX_ATTEMPTS and op.error is not None:
         error = ErrorInfo.decode(op.error)
-        first_line = error.message.partition("\n")[0][:_EVENT_ERROR_CHARS]
+        first_line = headline(error.type, error.message).partition("\n")[0][:_EVENT_ERROR_CHARS]
         detail = f"{detail}: {error.type}: {first_line}"
     must_log = not logged and is_logging(engine)
     job = job_of_message(engine, group, op.seq) if must_log or engine.events.wanted("dead") else ""

@@ -8,6 +8,8 @@ from hashlib import sha256
 from pathlib import PurePath
 from typing import Final
 
+from embedq.support import spark_errors
+
 #: Only the innermost frames count, because the outer ones are the same for all handlers.
 FRAMES: Final = 3
 #: 48 bits in hex, short enough to type.
@@ -23,12 +25,15 @@ _VARYING: Final = (
 )
 
 
-def error_location(traceback: str | None) -> str:
+def error_location(
+    traceback: str | None, kind: str | None = None, message: str | None = None
+) -> str:
     """Return the innermost frame as `module:function`, or "" if there is none.
 
-    Line numbers are omitted because they change between releases.
+    For an error of Spark, it is the application's innermost frame. Line numbers are omitted
+    because they change between releases.
     """
-    frames = _frames(traceback)
+    frames = _frames(kind, message, traceback)
     return frames[-1] if frames else ""
 
 
@@ -45,13 +50,21 @@ def fingerprint(kind: str | None, message: str | None, traceback: str | None) ->
     """Return a hash of the error type and its innermost frames.
 
     `kind` is the error type, or the outcome or reason if there was no error. Without a traceback,
-    the normalized message is used instead of the frames.
+    the normalized message is used instead of the frames. Spark has few types for many errors, so
+    their category counts too.
     """
-    frames = _frames(traceback)[-FRAMES:]
+    frames = _frames(kind, message, traceback)[-FRAMES:]
     parts = [kind or "", *(frames or [normalize_message(message)])]
+    if spark_errors.is_spark_type(kind):
+        parts.append(spark_errors.category(message or ""))
     return sha256("\n".join(parts).encode("utf-8", "replace")).hexdigest()[:LENGTH]
 
 
-def _frames(traceback: str | None) -> list[str]:
-    matches = _FRAME.finditer(traceback or "")
+def _frames(kind: str | None, message: str | None, traceback: str | None) -> list[str]:
+    matches = list(_FRAME.finditer(traceback or ""))
+    if spark_errors.is_spark_type(kind):
+        # The frames of a Python worker are in the message. Only some versions of PySpark also add
+        # them to the traceback.
+        worker = spark_errors.application_frames(list(_FRAME.finditer(message or "")))
+        matches = worker or spark_errors.application_frames(matches) or matches
     return [f"{PurePath(match['file']).stem}:{match['name'].strip()}" for match in matches]

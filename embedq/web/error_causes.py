@@ -46,7 +46,7 @@ def _parse(text: str) -> Cause:
         text = text.partition("\n")[2]
     frames = list(_FRAME.finditer(text))
     line = _ERROR_LINE.search(text, frames[-1].end() if frames else 0)
-    location = error_location(text)
+    location = error_location(text, line and line[1])
     if line is None:  # the text was truncated; see `job_error`
         line, location = _ERROR_LINE.search(text), ""
     kind, message = (line[1], line[2] or "") if line else (kind, "")

@@ -22,6 +22,7 @@ from embedq.access.view import StoreView
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.support.fingerprints import LENGTH, error_location, fingerprint
 from embedq.support.locks import new_lock
+from embedq.support.spark_errors import is_spark_type
 from embedq.web.error_causes import cause_key
 
 #: The number of new dead letters that one page request may index.
@@ -43,8 +44,9 @@ def last_error(row: DeadCause | DeadRow) -> ErrorInfo:
 def fingerprint_of(row: DeadCause | DeadRow) -> str:
     """Return the same fingerprint that the Spark `triage` pipeline reports."""
     error = last_error(row)
-    # The message is ignored if there are frames. Omitting it lets similar errors share the cache.
-    by_frames = _error_location(error.traceback)
+    # Outside Spark, the message is ignored if there are frames. Omitting it lets similar errors
+    # share the cache.
+    by_frames = _error_location(error.traceback) and not is_spark_type(error.type)
     return fingerprint(error.type, "" if by_frames else error.message, error.traceback)
 
 

@@ -22,6 +22,7 @@ from embedq.propagation import common_headers, context_with, current_headers
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry, format_error
 from embedq.support.printable import escape_controls
+from embedq.support.spark_errors import OMISSION, has_spark_format, headline
 from embedq.workers.hooks import Hooks
 from embedq.workers.invocation import Invocation
 from embedq.workers.outcomes import describe_error
@@ -214,7 +215,8 @@ class AttemptLog:
         info = describe_error(raised, self._backend.limits)
         # A log handler may keep the record, and with it an exception of any size.
         is_small = len(info.message.encode()) < LIMITS.error_bytes // 4
-        return raised if is_small and info == outcome.error else None
+        is_whole = not (has_spark_format(info.type, info.message) and OMISSION in info.message)
+        return raised if is_small and is_whole and info == outcome.error else None
 
     def flush(self) -> None:
         """Log how many warnings the rate limit has suppressed, if any."""
@@ -326,7 +328,7 @@ def _prefix(spec: ConsumerSpec, name: str) -> str:
 def _summary(error: tuple[str, str, str] | None) -> str:
     if error is None:
         return ""
-    first_line = error[1].partition("\n")[0][:_SUMMARY_CHARS]
+    first_line = headline(*error[:2]).partition("\n")[0][:_SUMMARY_CHARS]
     return f"{escape_controls(error[0])}: {first_line}"
 
 

@@ -10,12 +10,13 @@ from typing import Final
 import msgspec
 
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected, timeout_rejection
+from embedq.broker.redaction import Redact, safe_redactor
 from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidOption, InvalidPayload, invalid_value
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
-from embedq.message import ErrorInfo
+from embedq.message import ErrorInfo, error_parts
 from embedq.policy import RetryPolicy, Rng
 
 #: The maximum length of a dead letter's detail.
@@ -55,7 +56,12 @@ class OutcomePolicy:
         return ACK if decision is None else self._decided(decision, attempt_info)
 
     def raised(
-        self, error: BaseException, attempt_info: AttemptInfo, *, has_timed_out: bool = False
+        self,
+        error: BaseException,
+        attempt_info: AttemptInfo,
+        *,
+        has_timed_out: bool = False,
+        redact: Redact | None = None,
     ) -> Disposition:
         """Return the disposition for an exception.
 
@@ -64,8 +70,8 @@ class OutcomePolicy:
         """
         decision = _decision_in(error)
         if decision is not None:
-            return self._decided(decision, attempt_info)
-        info = describe_error(error, self._limits)
+            return self._decided(decision, attempt_info, redact)
+        info = describe_error(error, self._limits, redact)
         if has_timed_out:
             return self._after_timeout(info, attempt_info)
         if self.policy.gives_up(error):
@@ -92,8 +98,10 @@ class OutcomePolicy:
             return timeout_rejection(info, REJECTED_BY)
         return replace(self._retry(info, attempt_info), outcome=Outcome.TIMED_OUT)
 
-    def _decided(self, decision: DeliveryOutcome, attempt_info: AttemptInfo) -> Disposition:
-        info = _cause_of(decision, self._limits)
+    def _decided(
+        self, decision: DeliveryOutcome, attempt_info: AttemptInfo, redact: Redact | None = None
+    ) -> Disposition:
+        info = _cause_of(decision, self._limits, redact)
         if isinstance(decision, Reject):
             detail, deliberate = _truncate(decision.reason), type(decision) is not PermanentFailure
             return Rejected(Reason.REJECTED, detail, info, REJECTED_BY, deliberate=deliberate)
@@ -154,10 +162,16 @@ def reported_error(error: BaseException) -> BaseException:
     return (error.__cause__ or error) if isinstance(error, Retry) else error
 
 
-def describe_error(error: BaseException, limits: Limits = LIMITS) -> ErrorInfo:
-    """Return a size-limited ErrorInfo for any exception. Never raises."""
+def describe_error(
+    error: BaseException, limits: Limits = LIMITS, redact: Redact | None = None
+) -> ErrorInfo:
+    """Return a size-limited ErrorInfo for any exception. Never raises.
+
+    The result must still be redacted; see `error_parts` for the use of `redact`.
+    """
     try:
-        return ErrorInfo.from_exception(error, limit=limits.error_bytes)
+        parts = error_parts(error, limits.error_bytes, safe_redactor(redact))
+        return ErrorInfo.capped(*parts, limit=limits.error_bytes)
     except BaseException:  # noqa: BLE001 - its __str__ may raise even SystemExit
         return ErrorInfo.capped(type(error).__qualname__, "<exception str() failed>")
 
@@ -170,11 +184,13 @@ def check_delay(delay: str | float | timedelta, what: str, limits: Limits) -> fl
     return seconds
 
 
-def _cause_of(decision: DeliveryOutcome, limits: Limits) -> ErrorInfo | None:
+def _cause_of(
+    decision: DeliveryOutcome, limits: Limits, redact: Redact | None
+) -> ErrorInfo | None:
     """Describe the exception that caused a decision, or else where the decision was raised."""
     cause = decision.__cause__ or decision.__context__
     if cause is not None:
-        return describe_error(cause, limits)
+        return describe_error(cause, limits, redact)
     return describe_error(decision, limits) if decision.__traceback__ is not None else None
 
 

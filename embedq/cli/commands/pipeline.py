@@ -29,6 +29,7 @@ from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
 from embedq.spark import pipelines
 from embedq.support.printable import escape_controls
+from embedq.support.spark_errors import headline
 
 if TYPE_CHECKING:
     from embedq.message import Receipt
@@ -414,7 +415,7 @@ def _cause_table(causes: Sequence[Cause]) -> str:
             cause.queue,
             cause.group or ABSENT,
             timestamp(_ms(cause.last)),
-            truncate(f"{cause.type}: {cause.message}".partition("\n")[0]),
+            truncate(f"{cause.type}: {headline(cause.type, cause.message)}".partition("\n")[0]),
             cause.place or ABSENT,
         )
         for cause in causes

@@ -234,7 +234,7 @@ def with_fingerprints(failed: DataFrame, fallback_type: str, fallback_message: s
         failed.withColumn("type", f.coalesce("error_type", fallback_type))
         .withColumn("message", f.coalesce("error_message", fallback_message))
         .withColumn("fingerprint", fingerprint_udf("type", "message", "error_traceback"))
-        .withColumn("place", where("error_traceback"))
+        .withColumn("place", where("error_traceback", "type", "message"))
     )
 
 

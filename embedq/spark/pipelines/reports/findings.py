@@ -14,6 +14,7 @@ from embedq.spark.pipelines.reports.model import (
     group_by_fingerprint,
 )
 from embedq.spark.pipelines.reports.spikes import find_spike
+from embedq.support.spark_errors import headline
 
 #: A queue is named if it has at least this share of the total, and this multiple of the mean.
 _MIN_SHARE: Final = 0.2
@@ -264,7 +265,7 @@ def _cause(rows: list[Failure], total_failures: int) -> Finding:
         f"{share(sum(row.deliveries for row in rows), total_failures)} of failures:",
         text(cause.type, _NAME_CHARS),
         f"{where} ({scope}), last seen {timestamp(cause.last)} UTC.",
-        detail=text(cause.message, _MESSAGE_CHARS) if cause.message else "",
+        detail=text(headline(cause.type, cause.message), _MESSAGE_CHARS) if cause.message else "",
     )
 
 

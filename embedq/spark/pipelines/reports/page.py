@@ -34,6 +34,7 @@ from embedq.spark.pipelines.reports.model import (
     StepStats,
     group_by_fingerprint,
 )
+from embedq.support.spark_errors import cause_lines, headline, is_spark_type
 
 #: Rows per table on the page. The CSV and Parquet files contain more.
 _PAGE_ROWS: Final = 15
@@ -339,7 +340,7 @@ def _letters(data: ReportData) -> Table:
                 Cell(count(total), fraction=total / (totals[0] or 1)),
                 Cell(text(queues, _MESSAGE_CHARS), "name"),
                 Cell(text(", ".join(sorted({row.reason for row in cause})), _NAME_CHARS), "name"),
-                Cell(text(latest.message or None, _NAME_CHARS), "text"),
+                Cell(text(headline(latest.type, latest.message) or None, _NAME_CHARS), "text"),
                 Cell(timestamp(min(row.first for row in cause))),
                 Cell(timestamp(latest.last)),
                 Cell(text(latest.fingerprint, _NAME_CHARS), "code"),
@@ -405,6 +406,13 @@ class Cause(NamedTuple):
     fingerprint: str
 
 
+def _message(failure: Failure) -> str:
+    """Return the start of an error's message or, for Spark, one line for each cause."""
+    if not is_spark_type(failure.type):
+        return text(failure.message, _MESSAGE_CHARS)
+    return "\n".join(text(line, _MESSAGE_CHARS) for line in cause_lines(failure.message))
+
+
 def _cause(rows: list[Failure], data: ReportData) -> Cause:
     total = data.total.unsuccessful
     deliveries = sum(row.deliveries for row in rows)
@@ -420,7 +428,7 @@ def _cause(rows: list[Failure], data: ReportData) -> Cause:
         fraction=min(1.0, deliveries / total) if total else 0.0,
         frequency=f"{count(deliveries)} deliveries, {share(deliveries, total)}",
         queues=queues,
-        message=text(latest.message, _MESSAGE_CHARS),
+        message=_message(latest),
         traceback=tail(latest.traceback, _TRACEBACK_CHARS),
         period=f"{timestamp(min(row.first for row in rows))} to {timestamp(latest.last)} UTC",
         ids=[text(id, _NAME_CHARS) for id in latest.ids],
