@@ -14,6 +14,8 @@ DECODED_PREFIX: Final = "\x1f"
 CAUGHT_PREFIX: Final = f"{NOTE_PREFIX}caught "
 #: The key which records that a run's timers have expired in another order than in a replay.
 REORDERED_TIMERS: Final = f"{NOTE_PREFIX}reordered"
+#: The start of the warning of a job that cannot get a Spark session. The error follows.
+NO_SESSION: Final = "the job has no Spark session: "
 
 
 def timers(name: str, number: int) -> str:

@@ -124,8 +124,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
             Lists omit them.
         waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
             each open wait of a suspended job, oldest first. Lists have the latest 20.
-        warnings: Why a workflow may differ from a run without suspensions, each with its remedy.
-            Lists omit them.
+        warnings: Why a workflow may differ from a run without suspensions, each with its remedy,
+            and why a Spark job has no session. Lists omit them.
     """
 
     id: str

@@ -20,7 +20,7 @@ from embedq.access.view import StoreView
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
-from embedq.cli.commands.doctor_workers import check_workers
+from embedq.cli.commands.doctor_workers import check_spark_sessions, check_workers
 from embedq.cli.commands.recovery import finding_text, json_finding
 from embedq.cli.commands.stats import host_for_json, host_text
 from embedq.cli.exits import Exit
@@ -99,7 +99,7 @@ def doctor(common: GlobalOptions, *, skip_check: bool) -> int:
     else:
         findings = [*_check_environment(path, owner, facts)]
     facts.append(("host", host_text(owner, machine)))
-    snapshot = _check_database(path, owner, facts, findings, check=not skip_check)
+    snapshot = _check_database(path, owner, facts, findings, common=common, check=not skip_check)
     order = list(Severity)
     findings.sort(key=lambda finding: order.index(finding.severity))
     if common.json:
@@ -130,6 +130,7 @@ def _check_database(
     facts: Facts,
     findings: list[Finding],
     *,
+    common: GlobalOptions,
     check: bool,
 ) -> OfflineStats | None:
     """Check the contents. Corruption is a finding, but a foreign or newer file is an error."""
@@ -144,6 +145,7 @@ def _check_database(
         snapshot = view.counts().counts
         findings += _check_contents(store, owner, snapshot, facts)
         findings += _check_jobs(view, alive=alive)
+        findings += check_spark_sessions(common, view)
         findings += _check_outboxes(store, facts)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from embedq.cli import database
 from embedq.cli.formatting import age, pluralize
 from embedq.storage.inspect import Finding, Severity
 
 if TYPE_CHECKING:
+    from embedq.access.view import StoreView
     from embedq.broker.monitoring.processes import ProcessInfo
+    from embedq.cli.options import GlobalOptions
 
 
 def check_workers(processes: Iterable[ProcessInfo]) -> Iterator[Finding]:
@@ -40,3 +43,15 @@ def check_workers(processes: Iterable[ProcessInfo]) -> Iterator[Finding]:
                     "list them with `embedq workers`; restart the process to end them, and set "
                     "timeouts on the calls that block",
                 )
+
+
+def check_spark_sessions(common: GlobalOptions, view: StoreView) -> Iterator[Finding]:
+    """Report the jobs that cannot get a Spark session."""
+    for name, errors in view.session_errors().items():
+        error = database.redactor(common, view).text(errors[-1])
+        yield Finding(
+            Severity.WARNING,
+            f"job {name!r} has no Spark session for {pluralize(len(errors), 'call')}: {error}",
+            "fix the cause, and restart the worker if its settings or code have changed; the "
+            "calls keep waiting, and use no attempts",
+        )

@@ -17,6 +17,7 @@ from embedq.errors import SparkFailed, StaleLease
 from embedq.lifecycle import Reason
 from embedq.policy import matches_retry_on
 from embedq.spark import settings, stale_objects
+from embedq.spark.consumers.classification import is_missing_input, is_permanent, is_session_lost
 from embedq.spark.consumers.fence import WriteFence
 from embedq.spark.consumers.monitor import (
     MONITOR,
@@ -29,6 +30,7 @@ from embedq.spark.consumers.monitor import (
 from embedq.spark.consumers.progress import ProgressWriter
 from embedq.spark.consumers.provider import SessionProvider, SessionUnavailable, check_submit
 from embedq.spark.consumers.scope import Scope, activated, fenced
+from embedq.spark.consumers.session_warning import set_session_warning
 from embedq.spark.dependencies import require
 from embedq.spark.sessions import is_alive, is_connect
 from embedq.support.locks import new_rlock
@@ -54,21 +56,17 @@ _BACKOFF_S: Final = (1.0, 30.0)
 _SUBMIT_POLL_S: Final = 2.0
 _SESSION_PARAMETER: Final = "spark"
 _MAX_DETAIL_CHARS: Final = 500
-
-#: Error messages that the JVM produces when the context is stopped during a job.
-_SHUTDOWN_MESSAGES: Final = (
-    "SparkContext was shut down",
-    "SparkContext has been shutdown",
-    "Cannot call methods on a stopped SparkContext",
-    "cancelled because SparkContext was shut down",
+_MISSING_INPUT_NOTE: Final = (
+    "A missing table or path is not retried. To wait for late input, use "
+    "RetryPolicy(retry_on=Exception)."
 )
+
 #: How py4j, the JVM and a Connect server report a method that is missing or forbidden. py4j's
 #: message "does not exist in the JVM" is not included, because a dead JVM also causes it.
 _MISSING_METHOD: Final = re.compile(
     r"(Method|Constructor) \S+\(.*\) does not exist"
     r"|(Py4JSecurityException|NoSuchMethodError|Method not found): [^\n\"]*"
 )
-_MAX_CHAIN_LENGTH: Final = 10
 
 
 class ConcurrencyLimiter:
@@ -205,6 +203,7 @@ class SparkHarness:
         with ExitStack() as stack:
             try:
                 source = self.sessions.get(_describe(runner, run))
+                set_session_warning(runner.backend, run, None)
                 limit = _HANDLERS_PER_CORE * _cores(source.session)
                 if not _LIMITER.enter(limit, run):
                     return runner.abandoned(run, "drain")
@@ -307,10 +306,12 @@ class SparkHarness:
             ]
         if job.cancelled == "timeout" and run.batch is None and not _settled(run):
             return runner.abandoned(run, "timeout")
+        if _is_retried(run, error) or not is_permanent(error):
+            return runner.raised(run, error)
+        if is_missing_input(error) and _MISSING_INPUT_NOTE not in getattr(error, "__notes__", ()):
+            error.add_note(_MISSING_INPUT_NOTE)
         pairs = runner.raised(run, error)
-        if is_permanent(error) and not _is_retried(run, error):
-            return [(lease, _rejected(disposition, error)) for lease, disposition in pairs]
-        return pairs
+        return [(lease, _rejected(disposition)) for lease, disposition in pairs]
 
     def _on_jvm_death(self, runner: Runner, run: Invocation, error: BaseException) -> Settlements:
         """Release the messages without counting an attempt, up to `_MAX_JVM_DEATHS` deaths."""
@@ -327,6 +328,7 @@ class SparkHarness:
     def _on_unavailable(self, runner: Runner, run: Invocation, error: Exception) -> Settlements:
         """Release the messages after a backoff, since the next ones would fail too."""
         _emit_spark_lost(runner, error)
+        set_session_warning(runner.backend, run, error)
         cancelled = threading.Event()
         run.on_cancel = cancelled.set
         if run.cancel_reason is None:
@@ -395,10 +397,9 @@ def _is_retried(run: Invocation, error: BaseException) -> bool:
     return matches_retry_on(run.route.retry, error)
 
 
-def _rejected(disposition: Disposition, error: BaseException) -> Disposition:
-    if not isinstance(disposition, Nack):
+def _rejected(disposition: Disposition) -> Disposition:
+    if not isinstance(disposition, Nack) or (info := disposition.error) is None:
         return disposition
-    info = describe_error(error)
     detail = f"{info.type} is not retryable: {info.message}"
     return Rejected(Reason.REJECTED, detail[:_MAX_DETAIL_CHARS], info, "consumer")
 
@@ -416,7 +417,7 @@ def _emit_job_event(runner: Runner, job: Job, event: str, **fields: object) -> N
 
 
 def _emit_spark_lost(runner: Runner, error: BaseException) -> None:
-    info = describe_error(error)
+    info = describe_error(error, redact=runner.backend.redact)
     runner.emit("spark_lost", error=f"{info.type}: {info.message}"[:200])
 
 
@@ -429,49 +430,3 @@ def _unsupported_build(error: BaseException) -> SparkFailed | None:
         hint="use a supported version of Apache Spark; if it cannot clone a session, give "
         'all handlers the same factory and spark_session="shared"',
     )
-
-
-def is_session_lost(error: BaseException) -> bool:
-    """Return whether the error means that the JVM died or its context was stopped."""
-    from py4j.protocol import Py4JError, Py4JJavaError, Py4JNetworkError  # noqa: PLC0415
-
-    for cause in _exception_chain(error):
-        if isinstance(cause, Py4JNetworkError):
-            return True
-        if isinstance(cause, Py4JError) and not isinstance(cause, Py4JJavaError):
-            # A failed call that carries no Java exception received no response.
-            if "while calling" in str(cause) or "Answer from Java side is empty" in str(cause):
-                return True
-            continue
-        if any(text in str(cause) for text in _SHUTDOWN_MESSAGES):
-            return True
-    return False
-
-
-def is_permanent(error: BaseException) -> bool:
-    """Return whether a retry would fail in the same way, as with an invalid query.
-
-    This includes a missing table or path, because Spark raises AnalysisException for every
-    planning error. The retry policy's `retry_on` overrides this classification.
-    """
-    from pyspark import errors  # noqa: PLC0415
-
-    return isinstance(
-        error,
-        errors.AnalysisException  # includes ParseException
-        | errors.IllegalArgumentException
-        | errors.PySparkAttributeError
-        | errors.PySparkNotImplementedError
-        | errors.PySparkTypeError
-        | errors.PySparkValueError,
-    )
-
-
-def _exception_chain(error: BaseException) -> list[BaseException]:
-    """Return the error and its causes, including those that PySpark suppresses."""
-    chain: list[BaseException] = []
-    step: BaseException | None = error
-    while step is not None and step not in chain and len(chain) < _MAX_CHAIN_LENGTH:
-        chain.append(step)
-        step = step.__cause__ or step.__context__
-    return chain
