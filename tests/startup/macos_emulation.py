@@ -101,7 +101,12 @@ def _hide_paths(function):
         _check_path(path)
         return function(path, *arguments, **options)
 
-    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+    for supported in (
+        os.supports_dir_fd,
+        os.supports_effective_ids,
+        os.supports_fd,
+        os.supports_follow_symlinks,
+    ):
         if function in supported:
             supported.add(checked)
     setattr(os, function.__name__, checked)
