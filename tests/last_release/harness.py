@@ -39,21 +39,8 @@ IS_WORKER = (
     "import multiprocessing; "
     "is_worker = lambda: multiprocessing.current_process().name.startswith('embedq-worker-')"
 )
-#: `bytes_in` grows before the listener has processed the bytes. This call returns afterwards.
-AWAIT_LISTENER = r"\g<0>; listener.check_timeouts()"
 #: For each file, regular expressions and their replacements.
 EDITS = {
-    "tests/net/test_limits.py": {
-        r"bytes_in == 39\)": AWAIT_LISTENER,
-        r"bytes_in == got \+ 1\)(?=\n    for letter)": AWAIT_LISTENER,
-    },
-    "tests/transports/mmqp/test_timeouts.py": {
-        r"bytes_in == read \+ len\(data\)\)": AWAIT_LISTENER,
-    },
-    "tests/transports/phpmq/test_session.py": {
-        r"bytes_in == len\(whole\) \+ 2\)": AWAIT_LISTENER,
-        r"bytes_in == len\(whole\) \+ 4\)": AWAIT_LISTENER,
-    },
     "tests/storages.py": {
         r"        from embedq.storage.postgres import .*?yield self._url": (
             "        yield self._server.new_schema()"
