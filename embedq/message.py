@@ -3,7 +3,7 @@
 import binascii
 from collections.abc import Callable, Mapping
 from types import MappingProxyType, TracebackType
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -15,8 +15,13 @@ from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_key
 from embedq.policy import is_integer
-from embedq.support import spark_errors
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
+
+if TYPE_CHECKING:
+    from embedq.support import spark_errors
+else:
+    spark_errors = lazy_module("embedq.support.spark_errors", globals())
 
 _DEDUP_WINDOW_MS: Final = round(LIMITS.dedup_window_s * 1000)
 _TIME_MAX: Final = 1 << 53

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice, takewhile
-from typing import Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -35,7 +35,12 @@ from embedq.storage.read import queries
 from embedq.storage.rows import ANY_GROUP, DeadRow
 from embedq.storage.writer import Task
 from embedq.support.humanize import pluralize
-from embedq.support.spark_errors import headline
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.support import spark_errors
+else:
+    spark_errors = lazy_module("embedq.support.spark_errors", globals())
 
 #: The maximum number of dead letters and of body bytes per transaction.
 DEAD_LETTER_BATCH: Final = 100
@@ -756,7 +761,8 @@ def _emit_dead(engine: Core, group: GroupState, op: MoveToDead, *, logged: bool)
     detail = op.detail
     if op.reason is Reason.MAX_ATTEMPTS and op.error is not None:
         error = ErrorInfo.decode(op.error)
-        first_line = headline(error.type, error.message).partition("\n")[0][:_EVENT_ERROR_CHARS]
+        text = spark_errors.headline(error.type, error.message)
+        first_line = text.partition("\n")[0][:_EVENT_ERROR_CHARS]
         detail = f"{detail}: {error.type}: {first_line}"
     must_log = not logged and is_logging(engine)
     job = job_of_message(engine, group, op.seq) if must_log or engine.events.wanted("dead") else ""
