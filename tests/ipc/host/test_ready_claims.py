@@ -115,11 +115,27 @@ def blocked_commit(host):
 def committer(request, host, monkeypatch):
     if request.param == "writer thread":
         monkeypatch.setattr(host.engine.writer, "try_run", lambda _: False)
+    return request.param
 
 
-@pytest.mark.usefixtures("committer")
-def test_requests_share_one_commit_and_get_their_own_results(host, consumer, claims):
+def delay_next_batch(writer, size, monkeypatch):
+    """Make the writer thread wait for `size` tasks. It can otherwise wake after the first one."""
+    collect = writer._collect
+
+    def collect_all(batch):
+        monkeypatch.setattr(writer, "_collect", collect)
+        wait_until(lambda: len(batch) + writer._tasks.qsize() >= size)
+        return collect(batch)
+
+    monkeypatch.setattr(writer, "_collect", collect_all)
+
+
+def test_requests_share_one_commit_and_get_their_own_results(
+    host, consumer, claims, committer, monkeypatch
+):
     put(host, b"a", b"b", b"c", b"d")
+    if committer == "writer thread":
+        delay_next_batch(host.engine.writer, 3, monkeypatch)
     requests = consumer.requests(wait_ms=None)
     requests[1].endings.append(protocol.WireDisposition(host.group_id, 4711, 4711))
     requests[2].endings[:0] = requests[0].endings
