@@ -3,7 +3,7 @@
 import binascii
 from collections.abc import Callable, Mapping
 from types import MappingProxyType, TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -15,13 +15,7 @@ from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.names import check_key
 from embedq.policy import is_integer
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
-
-if TYPE_CHECKING:
-    from embedq.support import spark_errors
-else:
-    spark_errors = lazy_module("embedq.support.spark_errors", globals())
 
 _DEDUP_WINDOW_MS: Final = round(LIMITS.dedup_window_s * 1000)
 _TIME_MAX: Final = 1 << 53
@@ -303,6 +297,8 @@ class ErrorInfo(Serializable, msgspec.Struct, frozen=True, array_like=True, gc=F
         kind = _head(type, min(_TYPE_BYTES, remaining))
         remaining -= len(kind)
         if _loses_lines(type, message, traceback, limit):
+            from embedq.support import spark_errors  # noqa: PLC0415  # lazy import
+
             message, traceback = spark_errors.shorten(type, message, traceback, remaining)
         tail = _tail(traceback, remaining)
         text = _head(message, remaining - min(len(tail), remaining // 2))
@@ -348,7 +344,11 @@ def error_parts(
 def _loses_lines(kind: str, message: str, traceback: str, limit: int) -> bool:
     """Return whether an error exceeds the limit, and is shortened as an error of Spark."""
     size = sum(len(_utf8(part[: limit + 1])) for part in (kind, message, traceback))
-    return size + _ERROR_OVERHEAD > limit and spark_errors.has_spark_format(kind, message)
+    if size + _ERROR_OVERHEAD <= limit:
+        return False
+    from embedq.support import spark_errors  # noqa: PLC0415  # lazy import
+
+    return spark_errors.has_spark_format(kind, message)
 
 
 def _utf8(text: str) -> bytes:
@@ -435,7 +435,11 @@ def _format_notes(error: BaseException) -> str:
 
 def _summary(error: BaseException, redact: Callable[[str], str]) -> str:
     kind, text = _type_name(error), _safe_str(error)
-    if len(text) > _SUMMARY_CHARS and spark_errors.has_spark_format(kind, text):
+    if len(text) <= _SUMMARY_CHARS:
+        return f"{kind}: {text}\n"
+    from embedq.support import spark_errors  # noqa: PLC0415  # lazy import
+
+    if spark_errors.has_spark_format(kind, text):
         text, _ = spark_errors.shorten(kind, redact(text), "", _SPARK_SUMMARY_BYTES)
         return f"{kind}: {text}\n"
     return f"{kind}: {text[:_SUMMARY_CHARS]}\n"

@@ -44,6 +44,7 @@ JOB_MODULES: Final = (
     "embedq.support.cancellation",
     "embedq.support.equivalents",
     "embedq.support.executors",
+    "embedq.support.spark_errors",
     "embedq.workers.interrupts",
     "embedq.workers.options",
     "encodings.ascii",
