@@ -755,8 +755,14 @@ class FinalStateChecker:
 
     def _redriven(self) -> Iterator[Violation]:
         """Check that a dead letter and its redriven copy never both exist."""
+        # An origin that was itself a copy, and was never delivered, is known only from its copies.
+        tags = {
+            origin: tag
+            for tag, message in self.state.messages.items()
+            for origin in message.seqs.values()
+        }
         for origin, copies in self.copies.items():
-            tag = self.state.tags.get(origin, 0)
+            tag = self.state.tags.get(origin, tags[origin])
             message = self.state.messages.get(tag)
             queue = "" if message is None else message.queue
             groups = self.snapshot.groups.get(queue, {})
