@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
@@ -65,13 +65,33 @@ def put_options(call: JobCall[Any]) -> Mapping[str, Any]:
     return with_headers(call.options, dict(call.context))  # type: ignore[no-any-return]
 
 
+def take_calls(
+    calls: Iterable[T], max_count: int, max_bytes: int, may_exceed: Callable[[], bool] = bool
+) -> list[T]:
+    """Return the items up to the first that exceeds a limit, so that no more are encoded.
+
+    `may_exceed` is called once `max_bytes` is exceeded, and returns whether to continue.
+    """
+    items = islice(calls, max_count + 1)
+    if isinstance(calls, list | tuple):  # These calls are already encoded.
+        return list(items)
+    found, size = [], 0
+    for item in items:
+        found.append(item)
+        if isinstance(item, JobCall):
+            size += len(item.body)
+            if size > max_bytes:
+                return [*found, *items] if may_exceed() else found
+    return found
+
+
 class CallBatch:
     """The calls of one `enqueue_many`, checked and grouped by queue."""
 
     def __init__(self, calls: Iterable[JobCall[Any]], producer: Jobs, limits: Limits) -> None:
         if not isinstance(calls, Iterable):
             raise _not_a_call(calls)
-        found = list(islice(calls, limits.batch_messages + 1))
+        found = take_calls(calls, limits.batch_messages, limits.batch_bytes)
         if set(map(type, found)) - {JobCall}:
             raise _not_a_call(next(each for each in found if type(each) is not JobCall))
         jobs = dict.fromkeys(map(_job, found))

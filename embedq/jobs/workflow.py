@@ -102,7 +102,7 @@ def _gather(
     timeout: Duration | None,
     return_exceptions: bool,  # noqa: FBT001
 ) -> _Wait[list[Any]]:
-    found = checked_calls(waits, calls, "gather")
+    found = checked_calls(waits, name, calls, "gather")
 
     def outcome(wait: WaitRecord) -> list[Any]:
         if wait.state == "timeout":
@@ -172,7 +172,7 @@ def _first(
     timeout: Duration | None,
 ) -> _Wait[tuple[str | int, Any]]:
     waits.delivery.backend.require(Feature.TURNS)
-    names, found = _checked_signals(signals), checked_calls(waits, calls, "first")
+    names, found = _checked_signals(signals), checked_calls(waits, name, calls, "first")
     if not (names or found):
         raise InvalidOption(
             f"first {name!r} expects at least one signal or call, got none",

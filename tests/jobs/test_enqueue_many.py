@@ -1,13 +1,17 @@
 """`Job.call` and `Jobs.enqueue_many`, in a host, a client and the sandbox."""
 
 import asyncio
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
 from datetime import date
 
 import pytest
 
 from embedq import (
+    LIMITS,
     Broker,
     InvalidOption,
     InvalidPayload,
@@ -115,6 +119,31 @@ def test_invalid_batch_stores_nothing(producer, enqueue_many):
     with pytest.raises(LimitExceeded):
         enqueue_many(iter(lambda: call, None))
     assert producer.jobs.list() == []
+
+
+@pytest.mark.parametrize("has_outbox", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_batch_is_refused_at_the_call_that_exceeds_the_size_limit(tmp_path, is_async, has_outbox):
+    size = len(Broker(":memory:").job(add).call(1).body)
+    broker = Broker(":memory:", limits=replace(LIMITS, batch_bytes=30 * size))
+    job, numbers = broker.job(add), iter(range(100))
+    with closing(sqlite3.connect(tmp_path / "app.db", check_same_thread=False)) as connection:
+        if has_outbox:
+            broker.outbox(lambda: sqlite3.connect(tmp_path / "app.db")).create_table()
+
+        def enqueue(source):
+            calls = (job.call(1) for _ in source)
+            options = {"transaction": connection} if has_outbox else {}
+            if is_async:
+                return asyncio.run(broker.jobs.aenqueue_many(calls, **options))
+            return broker.jobs.enqueue_many(calls, **options)
+
+        with pytest.raises(LimitExceeded):
+            enqueue(numbers)
+        assert next(numbers) == 31
+        assert (broker.jobs.list(), connection.total_changes) == ([], 0)
+        assert len(enqueue(range(30))) == 30
+    broker.stop()
 
 
 @pytest.mark.parametrize(

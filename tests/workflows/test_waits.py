@@ -529,6 +529,52 @@ def test_limits(path):
         assert handle.result() == [None] * 3
 
 
+@pytest.mark.parametrize("function", ["gather", "first", "agather", "afirst"])
+def test_calls_are_refused_at_the_one_that_exceeds_the_size_limit(path, function):
+    app = Broker(path, limits=replace(LIMITS, batch_bytes=1000))
+    child, numbers = app.job(lambda text: None, name="child"), iter(range(100))
+
+    def wait():
+        return getattr(embedq, function)("all", calls=(child.call("x" * 400) for _ in numbers))
+
+    async def async_wait():
+        return await wait()
+
+    parent = app.job(async_wait if function.startswith("a") else wait, name="parent")
+    with Sandbox() as box:
+        with pytest.raises(JobFailed, match="batch_bytes"):
+            parent.enqueue().result()
+        assert box.calls(child) == []
+    assert next(numbers) == 3
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_stored_gather_is_replayed_although_its_calls_have_grown_beyond_the_limit(path, is_async):
+    app = Broker(path, limits=replace(LIMITS, batch_bytes=1000))
+    child, added = app.job(lambda number, text="": number, name="child"), {}
+
+    def calls():
+        return (child.call(number, **added) for number in range(5))
+
+    def parent():
+        results = gather("all", calls())
+        wait_for("deployed")
+        return results
+
+    async def async_parent():
+        results = await embedq.agather("all", calls())
+        await embedq.await_for("deployed")
+        return results
+
+    job = app.job(async_parent if is_async else parent, name="parent")
+    with Sandbox() as box:
+        handle = job.enqueue()
+        box.run_until_idle()
+        added["text"] = "x" * 400
+        handle.signal("deployed")
+        assert handle.result() == [0, 1, 2, 3, 4]
+
+
 @pytest.mark.parametrize(("queue", "warnings"), [("shared-for-warning", 1), ("other", 0)])
 def test_result_in_a_job_warns_once_if_it_can_deadlock(app, box, caplog, queue, warnings):
     child = app.job(invert, queue=queue)

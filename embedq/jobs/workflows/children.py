@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -18,7 +17,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.jobs.attempt import call_store
-from embedq.jobs.call import JobCall, put_options
+from embedq.jobs.call import JobCall, put_options, take_calls
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
@@ -31,12 +30,22 @@ if TYPE_CHECKING:
     from embedq.jobs.registry import Jobs
 
 
-def checked_calls(waits: Waits, calls: object, function: str) -> list[JobCall[Any]]:
-    """Return the `calls` argument of `gather` or `first` as a list, or raise UsageError."""
+def checked_calls(waits: Waits, name: str, calls: object, function: str) -> list[JobCall[Any]]:
+    """Return the `calls` argument of `gather` or `first` as a list, or raise UsageError.
+
+    The list of a new wait can end at the call that exceeds `batch_bytes`. `stored_children` then
+    refuses it.
+    """
     limits = waits.delivery.backend.limits
     found: list[Any] = [calls]
     if isinstance(calls, Iterable):
-        found = list(islice(calls, limits.gather_children + 1))
+        # A replay stores nothing, so a deployment may have made its calls larger than the limit.
+        found = take_calls(
+            calls,
+            limits.gather_children,
+            limits.batch_bytes,
+            may_exceed=lambda: waits.journal.has_wait(name),
+        )
     if not isinstance(calls, Iterable) or set(map(type, found)) - {JobCall}:
         wrong = next((each for each in found if type(each) is not JobCall), calls)
         if isinstance(wrong, JobHandle):

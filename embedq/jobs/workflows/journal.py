@@ -126,6 +126,10 @@ class Journal:
         #: The first step that has run in the handler of an unsaved error, or finished after one.
         self.compensations: dict[str, str] = {}
 
+    def has_wait(self, name: str) -> bool:
+        """Return whether a gather or a wait for signals is known to be stored."""
+        return name in self.waits or name in self.other_waits
+
     def _load(self, *, with_order: bool) -> StoredJournal:
         delivery, backend = self._delivery, self._delivery.backend
         if self.is_supported:
