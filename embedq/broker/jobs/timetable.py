@@ -144,17 +144,24 @@ def _interval_ms(every: Duration, tz: str) -> int:
 
 
 def _checked_cron(cron: object) -> str:
-    problem = "expected a string"
+    problem: str | None = "expected a string"
     if isinstance(cron, str):
         expression = " ".join(_ALIASES.get(cron, cron).split())
-        try:
-            if list(islice(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC)), 1)):
-                return expression
-            problem = "it never matches"
-        except CronSimError as error:
-            problem = str(error).lower()
+        if (problem := _cron_problem(expression)) is None:
+            return expression
+    from embedq.broker.jobs.cron_hints import cron_hint  # noqa: PLC0415  # lazy import
+
     raise InvalidOption(
         f"invalid cron expression {short_repr(cron)}: {problem}",
-        hint='use "minute hour day month weekday", such as "0 3 * * *", or every="10m"',
+        hint=cron_hint(cron, lambda candidate: _cron_problem(candidate) is None),
         argument="cron",
     )
+
+
+def _cron_problem(expression: str) -> str | None:
+    """Return why an expression is invalid, or None."""
+    try:
+        matches = list(islice(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC)), 1))
+    except CronSimError as error:
+        return str(error).lower()
+    return None if matches else "it never matches"
