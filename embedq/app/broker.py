@@ -629,7 +629,7 @@ class Broker:
                 1,000 at most), or with "skip" only one that is less than a minute late.
             overlap: With "skip", a tick is dropped while the previous run is unfinished.
             name: The schedule's name. The default is the job's name.
-            args: The positional arguments of the job.
+            args: The positional arguments of the job, as a list or tuple.
             kwargs: The keyword arguments of the job.
 
         Raises:

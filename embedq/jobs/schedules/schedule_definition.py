@@ -79,6 +79,26 @@ def make_definition(
     )
 
 
+def warn_about_split_args(job: str, args: object) -> None:
+    """Log a warning if iterating over `args` splits a single value, or drops the values."""
+    if isinstance(args, str | bytes | bytearray):
+        effect, remedy = "one argument per character", "write args=[value]"
+    elif isinstance(args, Mapping):
+        effect = "only its keys"
+        remedy = "pass keyword arguments as kwargs=, or write args=[value]"
+    else:
+        return
+    if args:  # The value is not logged, because it can be secret.
+        _log.warning(
+            "a schedule of job %s expects a list as args, got a %s object, so the job receives "
+            "%s; %s",
+            job,
+            type(args).__name__,
+            effect,
+            remedy,
+        )
+
+
 def _check_choice(argument: str, value: object, *choices: str) -> None:
     if value not in choices:
         message = f"{argument} must be one of {', '.join(choices)}, got {short_repr(value)}"
