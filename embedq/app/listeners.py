@@ -149,6 +149,8 @@ class ListenerService(ServiceFactory):
 
     def stop(self) -> None:
         """Stop accepting connections and start draining clients, without waiting."""
+        if (network := self._network) is not None:
+            network.discards_puts = self._holder.location.is_memory
         bound = [inner for each in self._listeners if (inner := each.inner) is not None]
         for inner in bound:
             inner.begin_drain(self._grace_s)

@@ -108,6 +108,8 @@ class Network:
         self.accept_errors = AcceptErrorHandler(backend.monotonic)
         #: State shared through `Site.share`, by protocol name.
         self.shared: dict[str, object] = {}
+        #: Set when a broker in memory stops: nothing consumes or keeps the messages of new puts.
+        self.discards_puts = False
         #: How many more listening sockets and connections the loop can serve.
         self.free_sockets = MAX_LOOP_SOCKETS - _RESERVED_SOCKETS
         self._tasks: set[asyncio.Task[Any]] = set()

@@ -781,6 +781,8 @@ class Site(AliasOverrides):
     async def drain(self, grace_s: float) -> int:
         """Close all connections. Return how many had to be aborted after `grace_s` seconds."""
         self.is_draining = True
+        if self.network.discards_puts:
+            self.reads_at_stop = False
         aborted = await Shutdown(self, grace_s, self._grace_ended).run(self._retrying)
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()

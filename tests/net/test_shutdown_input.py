@@ -82,7 +82,7 @@ def encode(dialect, bodies):
     return b"".join(phpmq.encode(phpmq.Publish(b"q", each), phpmq.Form()) for each in bodies)
 
 
-def begin_stop(listener, send=lambda: None, grace=HOUR):
+def send_at_stop(listener, send):
     """Call `send` on the listener thread, so that its input is unread when the stop begins."""
     site = listener.inner._site
     drain = site.drain
@@ -92,6 +92,11 @@ def begin_stop(listener, send=lambda: None, grace=HOUR):
         return await drain(grace_s)
 
     site.drain = send_and_drain
+
+
+def begin_stop(listener, send=lambda: None, grace=HOUR):
+    site = listener.inner._site
+    send_at_stop(listener, send)
     listener.inner.begin_drain(grace)
     wait_until(lambda: site.is_draining)
 
@@ -131,6 +136,39 @@ def test_clients_in_the_backlog_are_accepted(broker, dialect, warnings):
     stop(listener, publish)
     assert sorted(stored(broker)) == BODIES[:30]
     assert warnings() == []
+
+
+def test_stopping_memory_broker_accepts_no_clients(dialect):
+    with Broker(":memory:") as broker:
+        listener = broker.listen(dialect.url)
+        inner = listener.inner
+        send_at_stop(listener, lambda: send_and_close(dial(listener), encode(dialect, [b"x"])))
+    assert inner.stats.accepted == 0
+
+
+def test_stopping_memory_broker_does_not_keep_reading(dialect, connect, monkeypatch):
+    puts, add = [], PutBatcher.add
+    monkeypatch.setattr(PutBatcher, "add", lambda *args: puts.append(add(*args)))
+    with Broker(":memory:") as broker:
+        listener = broker.listen(dialect.url, limits=LIMITS)
+        client = connect(listener)
+        send_at_stop(listener, lambda: client.sendall(encode(dialect, BODIES)))
+    assert len(puts) < len(BODIES)
+
+
+def test_stopping_broker_with_a_file_stores_the_backlog(path, dialect):
+    with Broker(path) as broker:
+        listener = broker.listen(dialect.url)
+        send_at_stop(listener, lambda: send_and_close(dial(listener), encode(dialect, [b"x"])))
+    with Broker(path) as broker:
+        assert stored(broker) == [b"x"]
+
+
+def test_running_memory_broker_stores_the_backlog_of_a_closed_listener(dialect):
+    with Broker(":memory:") as broker:
+        listener = broker.listen(dialect.url)
+        stop(listener, lambda: send_and_close(dial(listener), encode(dialect, [b"x"])))
+        assert stored(broker) == [b"x"]
 
 
 def test_reply_to_the_last_output_causes_no_warning(broker, connect, warnings, monkeypatch):
