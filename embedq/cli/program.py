@@ -29,6 +29,8 @@ from embedq.platform.shell import syntax_problem
 from embedq.support.command_output import keep_loggers_enabled
 
 _WIDTH: Final = 100
+#: The command to suggest for a name that other tools use.
+_SYNONYMS: Final = {"retry": "redrive"}
 
 
 class CommandEntry(NamedTuple):
@@ -71,6 +73,8 @@ class LazyGroup(click.Group):
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
             similar = get_close_matches(args[0], self.table, 1)
+            if _SYNONYMS.get(args[0]) in self.table:
+                similar = [_SYNONYMS[args[0]]]
             if not similar:
                 raise
             text = f"{error.message} Did you mean {similar[0]!r}?"

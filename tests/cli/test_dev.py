@@ -146,7 +146,9 @@ def test_edit_reloads_consumers_and_keeps_the_host(project):
     project.put("two")
     project.wait_for_record("v2", "two")
     assert owner_of(project.folder / "q.db") == host
-    assert project.events("changed") == ["shop.py"]
+    assert project.events("changed") == [
+        "shop.py; the old code runs until the new code has been imported"
+    ]
 
 
 def test_import_error_keeps_the_old_code_and_is_shown_once(project):
@@ -174,6 +176,7 @@ def test_import_error_at_startup_waits_for_a_fix(project):
     assert not (project.folder / "q.db").exists()
     project.write("v2")
     project.wait("running")
+    assert project.events("changed") == ["shop.py"]  # no old code is running
 
 
 def test_handlers_finish_within_the_grace_period_or_are_released(project):
@@ -303,3 +306,8 @@ def test_child_is_restarted_when_an_internal_thread_fails(project):
 def test_json_output_keeps_the_released_event_name_for_a_load_error(capsys):
     Log(as_json=True)("refused", "cannot import shop")
     assert json.loads(capsys.readouterr().out)["event"] == "refused"
+
+
+def test_json_text_of_a_change_has_only_the_file_names(capsys):
+    Log(as_json=True)("changed", "shop.py", remark="the old code runs")
+    assert json.loads(capsys.readouterr().out)["text"] == "shop.py"

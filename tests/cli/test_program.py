@@ -116,6 +116,17 @@ def test_missing_or_unknown_command_exits_2(embedq):
     assert embedq("queues", "--wrong").exit_code == 2
 
 
+@pytest.mark.parametrize("group", ["jobs", "dead"])
+def test_retry_suggests_redrive(embedq, group):
+    result = embedq(group, "retry", "1")
+    assert result.exit_code == 2
+    assert "Did you mean 'redrive'?" in result.stderr
+
+
+def test_retry_does_not_suggest_a_command_that_the_group_lacks(embedq):
+    assert "redrive" not in embedq("schedules", "retry").stderr
+
+
 def test_path_comes_from_the_environment_or_pyproject(embedq, monkeypatch, tmp_path):
     found = CliRunner().invoke(program, ["queues"])
     assert found.exit_code == 2

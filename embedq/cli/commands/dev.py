@@ -115,14 +115,15 @@ class Log:
         self._as_json = as_json
         self._clock = SystemClock()
 
-    def __call__(self, event: str, text: str, detail: str = "") -> None:
-        """Print an event, followed by the optional multi-line `detail`."""
+    def __call__(self, event: str, text: str, detail: str = "", *, remark: str = "") -> None:
+        """Print an event, followed by the optional multi-line `detail`. JSON omits `remark`."""
         now = datetime.fromtimestamp(self._clock.time()).astimezone()
         if self._as_json:
             data = {"event": event, "at": now.isoformat(timespec="milliseconds"), "text": text}
             output.print_json_line(data | ({"detail": detail} if detail else {}))
         else:
             label = _LABELS.get(event, event)
+            text = f"{text}; {remark}" if remark else text
             output.echo(f"{now:%H:%M:%S}  {label:8}  {escape_controls(text)}")
             if detail:
                 output.echo(escape_controls(detail.rstrip(), keep="\n"))
@@ -186,6 +187,10 @@ class Supervisor:
             finally:
                 self._host.stop()
 
+    @property
+    def _runs_old_code(self) -> bool:
+        return self._current is not None and not self._current.stopping
+
     def _request_stop(self) -> None:
         self._inbox.put((None, {"kind": "signal", "number": signal.SIGTERM}))
 
@@ -236,7 +241,10 @@ class Supervisor:
         more = (
             f" and {len(names) - _MAX_LISTED_FILES} more" if len(names) > _MAX_LISTED_FILES else ""
         )
-        self._log("changed", ", ".join(names[:_MAX_LISTED_FILES]) + more)
+        remark = ""
+        if self._runs_old_code:
+            remark = "the old code runs until the new code has been imported"
+        self._log("changed", ", ".join(names[:_MAX_LISTED_FILES]) + more, remark=remark)
         self._changed_at = self._monotonic()
         self._spawn()
 
@@ -299,8 +307,7 @@ class Supervisor:
         if child is self._pending:
             self._pending = None
         child.kill()
-        old = self._current is not None and not self._current.stopping
-        state = "the old code keeps running" if old else "waiting for a change"
+        state = "the old code keeps running" if self._runs_old_code else "waiting for a change"
         hint = None if trace else hint
         self._log("refused", f"{text}{f' ({hint})' if hint else ''}; {state}", trace)
 
