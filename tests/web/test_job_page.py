@@ -1,4 +1,4 @@
-"""The open waits, the backoff of a step and the log on the page of a job."""
+"""The open waits, the backoff of a step, the log and the links on the page of a job."""
 
 import asyncio
 import logging
@@ -11,7 +11,7 @@ import embedq.web
 from embedq import RetryPolicy
 from embedq.storage.read import timeline
 from tests.polling import wait_until
-from tests.web.harness import TOKEN, Client, text_of
+from tests.web.harness import TOKEN, Client, links, text_of
 from tests.web.test_browser import open_page
 
 DAILY = RetryPolicy(max_attempts=None, base="1d", cap="1d", jitter="none")
@@ -126,3 +126,27 @@ def test_actions_for_a_suspended_job_fit_a_phone(dashboard, in_backoff):
             page.goto(url)
             boxes = [each.bounding_box() for each in page.locator(".button:visible").all()]
             assert max(box["x"] + box["width"] for box in boxes) <= 375, url
+
+
+def failed_division(broker, divisor):
+    job = broker.job(lambda divisor: 6 // divisor, name="divide", retry=RetryPolicy(1))
+    handle = job.enqueue(divisor)
+    wait_until(lambda: handle.status().state == "failed")
+    return handle
+
+
+def test_failed_job_links_to_editing_its_arguments(broker, client):
+    handle = failed_division(broker, 0)
+    form = client.follow(client.page("/job", id=handle.id), "/dead/edit")
+    assert client.submit(form, body='{"job": "divide", "args": [2]}').status_code == 200
+    [job] = wait_until(lambda: broker.jobs.list(state="succeeded"))
+    assert broker.get_job(job.id).result() == 3
+    assert links(client.page("/job", id=job.id), "/dead/edit") == []
+
+
+@pytest.mark.parametrize(("size", "read_only"), [(1, True), (70_000, False)])
+def test_job_page_has_no_link_to_an_edit_that_is_refused(broker, size, read_only):
+    client = Client(embedq.web.app(broker, token=TOKEN, read_only=read_only))
+    page = client.page("/job", id=failed_division(broker, "x" * size).id)
+    assert links(page, "/dead/letter")
+    assert links(page, "/dead/edit") == []

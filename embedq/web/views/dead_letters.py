@@ -126,7 +126,7 @@ def letter_detail(context: Context) -> Response:
         group=_group_name(queue, row.group),
         headers=headers,
         attempts=decode_attempts(row),
-        body=_body(context, queue, row),
+        body=letter_body(context, queue, row),
     )
 
 
@@ -286,7 +286,8 @@ def _compact_json(text: str) -> bytes:
         raise InvalidPayload(f"the body must be valid JSON. {error}", hint="") from error
 
 
-def _body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.BodyView:
+def letter_body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.BodyView:
+    """Return the body of a dead letter for display, with the reason if it cannot be edited."""
     body = bodies.view(row.body, row.kind, context.redact)
     if context.snapshot.host_lacks(Feature.DEAD_LETTER_EDITING):
         return body._replace(not_editable="the host runs an older version of embedq")
@@ -296,7 +297,7 @@ def _body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.BodyView
 
 
 def _editable_text(context: Context, queue: StoredQueue, row: DeadRow) -> str:
-    body = _body(context, queue, row)
+    body = letter_body(context, queue, row)
     if body.not_editable:
         raise HTTPException(
             HTTPStatus.CONFLICT, f"This body cannot be edited because {body.not_editable}."

@@ -21,6 +21,7 @@ from embedq.jobs.logs.records import displayed_records
 from embedq.jobs.status import job_status, schedule_status
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.time_axis import time_axis
+from embedq.web.views.dead_letters import letter_body
 
 CLEANUP_TEXT: Final = (
     "A job that has started receives JobCancelled at its current or next wait, and is cancelled "
@@ -58,8 +59,12 @@ def job_detail(context: Context) -> Response:
     reader, job_id = context.reader, context.text("id")
     record = existing(find_job(context, job_id), job_id)
     letters = reader.dead_by_seq(record.seq)
-    groups = reader.queue(record.queue).groups if letters else []
-    job_group = next((each.id for each in groups if each.name == JOB_GROUP), None)
+    letter, offers_edit = None, False
+    if letters:
+        queue = reader.queue(record.queue)
+        job_group = next((each.id for each in queue.groups if each.name == JOB_GROUP), None)
+        letter = next((each for each in letters if each.group == job_group), None)
+        offers_edit = letter is not None and not letter_body(context, queue, letter).not_editable
     shown, signatures = context.redact.job(record), reader.job_signatures()
     history, now = reader.job_timeline(record.seq), reader.now_ms()
     timeline = TimelineBuilder(record, context.redact, reader.ids, signatures, now).build(history)
@@ -83,7 +88,8 @@ def job_detail(context: Context) -> Response:
         arguments={"args": unnamed, "kwargs": named} if unnamed else named,
         has_result=record.result is not None,
         parent=None if record.parent is None else job_link(context, record.parent),
-        letter=next((each for each in letters if each.group == job_group), None),
+        letter=letter,
+        offers_edit=offers_edit,
     )
 
 
