@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from embedq.app.backend import BackendHolder
 from embedq.broker.backend import Backend
@@ -16,7 +16,13 @@ from embedq.broker.idle import IdleState, Target
 from embedq.broker.join import ajoin, join
 from embedq.clock import SystemClock
 from embedq.errors import UsageError
+from embedq.support.lazy_modules import lazy_module
 from embedq.workers.worker_context import CURRENT_WORKER
+
+if TYPE_CHECKING:
+    from embedq.workers import exit_refusals
+else:
+    exit_refusals = lazy_module("embedq.workers.exit_refusals", globals())
 
 _log = logging.getLogger("embedq")
 
@@ -76,9 +82,9 @@ class Join:
     def _wait_for_queues(self, backend: Backend, timeout: float | None) -> IdleState:
         while timeout is None:
             with suppress(TimeoutError):
-                return join(backend, self._targets, WARN_AFTER_S)
+                return join(backend, self._targets, WARN_AFTER_S, check=self._check_exit)
             self._check_consumers(backend)
-        return join(backend, self._targets, timeout)
+        return join(backend, self._targets, timeout, check=self._check_exit)
 
     async def await_idle(self, timeout: float | None) -> None:
         """Async version of `wait`."""
@@ -111,9 +117,9 @@ class Join:
 
         while timeout is None:
             with suppress(TimeoutError):
-                return await ajoin(backend, self._targets, WARN_AFTER_S)
+                return await ajoin(backend, self._targets, WARN_AFTER_S, check=self._check_exit)
             await asyncio.to_thread(self._check_consumers, backend)
-        return await ajoin(backend, self._targets, timeout)
+        return await ajoin(backend, self._targets, timeout, check=self._check_exit)
 
     def _check_consumers(self, backend: Backend) -> None:
         """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
@@ -126,6 +132,11 @@ class Join:
             is_disabled = any(x.is_disabled and x in self._pools for x in runner.process_pools)
             if is_disabled and (error := find_failure(runner, backend)):
                 raise error
+
+    def _check_exit(self, queue: str) -> None:
+        """Raise UsageError if the exit of this process has halted the consumer of a busy queue."""
+        if (runner := self._holder.runner) is not None and runner.exit_refusals:
+            exit_refusals.check_halted(runner.exit_refusals, self._holder.backend, queue, "join()")
 
     def _remaining(self, timeout: float | None) -> float | None:
         elapsed = _monotonic() - self._began if self._watches else 0
