@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -12,19 +13,24 @@ from typing import Any, Final
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.features import Feature
+from embedq.broker.redaction import safe_redactor
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
 from embedq.jobs.at_most_once import arecord_start, record_start
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.encoding.codec import Call, parse_call
+from embedq.jobs.encoding.results import encode_mismatch
 from embedq.jobs.job import AnyJob
 from embedq.jobs.naming import is_same_function
 from embedq.jobs.step_errors.substitutions import RUNS_MAX
 from embedq.jobs.workflows import run_end
 from embedq.storage.read.journal import Cause, StoredJournal
+from embedq.support.printable import escape_controls
 from embedq.workers.outcomes import PermanentFailure
 from embedq.workers.running_job import RUNNING_JOBS
+
+_log = logging.getLogger("embedq.jobs")
 
 #: The delay before an unknown job is tried again, which gives a deploy time to finish.
 UNKNOWN_JOB_DELAY_S: Final = 60.0
@@ -34,6 +40,8 @@ _RESUMED_ARGUMENTS: Final = (
     "time, files or other changing state into a step; then redrive the job, which keeps its "
     "finished steps"
 )
+#: The jobs for which this process has warned of a result that does not match the annotation.
+_warned: Final[set[str]] = set()
 
 
 def run_job(  # noqa: C901  # a helper would add a call to every job
@@ -84,7 +92,7 @@ def run_job(  # noqa: C901  # a helper would add a call to every job
             return run_job(jobs, redactor, body, delivery, spark, run=run + 1)
         run_end.end_delivery(waits)
         return None
-    return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
+    return _disposition(job, delivery, redactor, value, started_ms, backend.monotonic() - started)
 
 
 async def arun_job(  # noqa: C901
@@ -133,7 +141,7 @@ async def arun_job(  # noqa: C901
             return await arun_job(jobs, redactor, body, delivery, run=run + 1)
         await asyncio.to_thread(run_end.end_delivery, waits)
         return None
-    return _disposition(job, delivery, value, started_ms, backend.monotonic() - started)
+    return _disposition(job, delivery, redactor, value, started_ms, backend.monotonic() - started)
 
 
 async def _as_main_task(context: JobContext, call: Awaitable[object]) -> object:
@@ -174,6 +182,16 @@ def _find_job(jobs: Mapping[str, AnyJob], body: bytes) -> tuple[AnyJob, Callable
     return job, function, call
 
 
+def retry_if_unknown(jobs: Mapping[str, AnyJob], body: bytes) -> Retry | None:
+    """Return the `Retry` for a call of a job that this worker lacks, or else None."""
+    try:
+        with suppress(PermanentFailure):
+            _find_job(jobs, body)
+    except Retry as retry:
+        return retry
+    return None
+
+
 def _reject_arguments(delivery: Delivery[bytes], error: BaseException) -> None:
     """Raise PermanentFailure, unless an error in decoding the arguments only fails the attempt."""
     backend, is_permanent = delivery.backend, isinstance(error, TypeError | InvalidPayload)
@@ -202,7 +220,12 @@ def _resolve_alias(jobs: Mapping[str, AnyJob], alias: AnyJob, call: Call) -> Any
 
 
 def _disposition(
-    job: AnyJob, delivery: Delivery[bytes], value: object, started_ms: int, seconds: float
+    job: AnyJob,
+    delivery: Delivery[bytes],
+    redactor: Redactor,
+    value: object,
+    started_ms: int,
+    seconds: float,
 ) -> AckWithResult:
     if value is Retry or value is Reject:
         value = value()
@@ -215,6 +238,31 @@ def _disposition(
         except InvalidPayload as error:
             if delivery.cancelled.requested == "timeout":  # the value is probably a fallback
                 raise StaleLease("the attempt has timed out") from None
-            # A retry would repeat the job's side effects and fail in the same way.
-            raise PermanentFailure("the job ran, but its result cannot be stored") from error
+            result = _mismatched_result(job, value, error)
+            _warn_of_mismatch(job, delivery, redactor, error)
     return AckWithResult((job.name, result, started_ms, job.result_ttl_ms), int(seconds * 1e6))
+
+
+def _mismatched_result(job: AnyJob, value: object, error: InvalidPayload) -> bytes:
+    """Encode a value that the job's return annotation has refused with `error`."""
+    with suppress(InvalidPayload):
+        return encode_mismatch(value, job.codec.result_name)
+    # A retry would repeat the job's side effects and fail in the same way.
+    raise PermanentFailure("the job ran, but its result cannot be stored") from error
+
+
+def _warn_of_mismatch(
+    job: AnyJob, delivery: Delivery[bytes], redactor: Redactor, error: InvalidPayload
+) -> None:
+    if job.name in _warned:
+        return
+    _warned.add(job.name)
+    with suppress(Exception):  # a broken log handler must not fail a finished job
+        reason = redactor(delivery.lease.message.body)(error.message)
+        _log.warning(
+            "job %r succeeded, but its result does not match its return annotation, and is "
+            "stored as plain JSON; correct the annotation, or result() and gather() can raise "
+            "InvalidPayload (%s)",
+            job.name,
+            escape_controls(safe_redactor(delivery.backend.redact)(reason)),
+        )

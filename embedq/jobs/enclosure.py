@@ -13,6 +13,7 @@ from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.features import Feature
 from embedq.broker.store_waits import StoreWaits
 from embedq.jobs.context import CURRENT_JOB, ENCLOSING_JOB, HookContext, Redactor
+from embedq.jobs.encoding.results import NO_RESULT
 from embedq.jobs.job import AnyJob
 from embedq.jobs.logs import interception
 from embedq.jobs.logs.interception import OPEN_LOGS
@@ -52,8 +53,9 @@ class Enclosure:
 
     def _run(self, handler: Callable[..., Any], body: bytes, delivery: Delivery[Any]) -> object:
         log, value = self._enter(delivery), None
+        started_ms = delivery.backend.now_ms()
         try:
-            value = handler(body, delivery)
+            value = handler(body, delivery) or self._suppressed(delivery, started_ms)
         finally:
             if log is not None:
                 value, wait = self._exit(log, value)
@@ -67,8 +69,9 @@ class Enclosure:
         import asyncio  # noqa: PLC0415  # lazy import
 
         log, value, may_await = self._enter(delivery), None, True
+        started_ms = delivery.backend.now_ms()
         try:
-            value = await handler(body, delivery)
+            value = await handler(body, delivery) or self._suppressed(delivery, started_ms)
         except GeneratorExit:  # the event loop has closed
             may_await = False
             raise
@@ -78,6 +81,13 @@ class Enclosure:
                 if wait is not None and may_await:
                     await asyncio.to_thread(wait)
         return value
+
+    def _suppressed(self, delivery: Delivery[Any], started_ms: int) -> AckWithResult | None:
+        """Return the success of a job whose exception a hook has suppressed."""
+        if delivery.settled:  # there was no exception: the job is suspended or cancelled
+            return None
+        job, run_ms = self._job, max(0, delivery.backend.now_ms() - started_ms)
+        return AckWithResult((job.name, NO_RESULT, started_ms, job.result_ttl_ms), run_ms * 1000)
 
     def _enter(self, delivery: Delivery[Any]) -> RunLog | None:
         CURRENT_JOB.set(None)  # in the sandbox, a job that waits for a result runs other jobs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable
@@ -45,12 +46,16 @@ if TYPE_CHECKING:
     from embedq.broker import redactor as redaction
     from embedq.broker.jobs import suspension, waiting
     from embedq.jobs import context as job_context, failures
+    from embedq.jobs.encoding import results
+    from embedq.workers import exit_refusals
 else:
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
     redaction = lazy_module("embedq.broker.redactor", globals())
     job_context = lazy_module("embedq.jobs.context", globals())
     failures = lazy_module("embedq.jobs.failures", globals())
+    results = lazy_module("embedq.jobs.encoding.results", globals())
+    exit_refusals = lazy_module("embedq.workers.exit_refusals", globals())
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
@@ -68,6 +73,8 @@ _RELAY_POLL_S: Final = 0.01
 _OUTBOX_POLL_S: Final = 1.0
 #: How often a wait checks whether anything can complete its job.
 WARN_AFTER_S: Final = 10.0
+#: After the main thread has ended: how often a wait checks whether the job's consumer has halted.
+_EXIT_POLL_S: Final = 1.0
 
 
 @explain_attributes
@@ -157,8 +164,10 @@ class JobHandle(Serializable, Generic[R]):
         Raises:
             JobFailed: The job has no attempts left. The error includes the worker's traceback.
             JobCancelled: The job was cancelled.
+            InvalidPayload: The job has succeeded, but its result does not match the annotation.
             TimeoutError: The job has not finished. It is not cancelled.
-            UsageError: The call would block the event loop that runs the job.
+            UsageError: The call would block the event loop that runs the job, or the exit of this
+                process has halted the job's consumer.
         """
         runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
         if CURRENT_JOB.get() is not None and timeout != 0:
@@ -418,7 +427,18 @@ class JobHandle(Serializable, Generic[R]):
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")
             )
-        return min(seconds, waiting.WAIT_MAX_S, WARN_AFTER_S)
+        self._check_exit(record)
+        interval = WARN_AFTER_S if threading.main_thread().is_alive() else _EXIT_POLL_S
+        return min(seconds, waiting.WAIT_MAX_S, interval)
+
+    def _check_exit(self, record: JobRecord) -> None:
+        """Raise UsageError if the job needs a consumer that the process's exit has halted."""
+        runner = self._broker.holder.runner
+        if runner is None or not runner.exit_refusals or record.state == "running":
+            return
+        has_children = any(w.kind == "gather" and w.finished is None for w in record.waits)
+        queue = None if has_children else record.queue
+        exit_refusals.check_halted(runner.exit_refusals, self._broker.backend, queue, "result()")
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"
@@ -431,7 +451,7 @@ class JobHandle(Serializable, Generic[R]):
         if record.result is None:
             raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
         codec = self._codec_for(record.name)
-        return cast("R", codec.decode(record.result, f"the result of {label}"))
+        return cast("R", results.decode_result(codec, record.result, f"the result of {label}"))
 
     @classmethod
     def _json_types(cls) -> dict[str, Any]:

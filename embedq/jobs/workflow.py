@@ -79,7 +79,8 @@ def gather(
         name: Identifies the step within the job.
         calls: The results of `Job.call`. Every run of the job must pass the same calls.
         timeout: How long to wait. The children continue after a timeout.
-        return_exceptions: Return the `JobFailed` or `JobCancelled` of a child as its result.
+        return_exceptions: Return the `JobFailed`, `JobCancelled` or `InvalidPayload` of a child
+            as its result.
 
     Returns:
         The results in the order of `calls`, decoded by each job's return annotation.
@@ -87,6 +88,7 @@ def gather(
     Raises:
         JobFailed: A child failed, expired or was removed.
         JobCancelled: A child was cancelled, or this job was cancelled with cleanup.
+        InvalidPayload: A child succeeded, but its result does not match its return annotation.
         TimeoutError: Some children had not ended after `timeout`.
         LimitExceeded: The calls exceed `gather_children` or `batch_bytes`.
         UsageError: No job is running, or the job has already used this name.

@@ -115,11 +115,7 @@ class ValueCodec:
                 _warn(what, function, value, change, self._problem)
         except Exception:  # noqa: BLE001, S110  # a validator must not fail the result here
             pass
-        if len(data) > RESULT_BYTES_MAX and len(without_marks(data)) > RESULT_BYTES_MAX:
-            raise InvalidPayload(
-                f"{what} is {len(data)} bytes; the limit is {RESULT_BYTES_MAX}",
-                hint="write the data to a file or a database and return its location",
-            )
+        check_result_size(data, what)
         return data
 
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
@@ -134,6 +130,15 @@ class ValueCodec:
                 hint="check that the annotation still matches the stored value",
             ) from None
         return values[0]
+
+
+def check_result_size(data: bytes, what: str) -> None:
+    """Raise InvalidPayload if the encoded result of a job or a step is too large."""
+    if len(data) > RESULT_BYTES_MAX and len(without_marks(data)) > RESULT_BYTES_MAX:
+        raise InvalidPayload(
+            f"{what} is {len(data)} bytes; the limit is {RESULT_BYTES_MAX}",
+            hint="write the data to a file or a database and return its location",
+        )
 
 
 def _contains_row(value: object) -> bool:

@@ -18,6 +18,7 @@ from embedq.errors import (
 )
 from embedq.jobs.attempt import call_store
 from embedq.jobs.call import JobCall, put_options, take_calls
+from embedq.jobs.encoding.results import decode_result, is_mismatch
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
@@ -123,6 +124,7 @@ def child_results(
         what = f"the result of job {job.name!r} in {function_name(wait)} {wait.name!r}"
         decoders[id(job)] = (job.result_codec, what)
     values: list[Any] = []
+    mismatches: list[InvalidPayload] = []
     try:
         while (start := positions.start + len(values)) < positions.stop:
             loaded = None if start else waits.journal.child_results.get(wait.id)
@@ -135,7 +137,7 @@ def child_results(
                 job = calls[start + index].job
                 if index not in page.failed:
                     codec, what = decoders[id(job)]
-                    values.append(codec.decode(data, what))
+                    values.append(_child_value(codec, data, what, mismatches))
                     continue
                 error = _child_error(waits, wait, job.name, page.failed[index], data)
                 if not return_exceptions:
@@ -144,7 +146,23 @@ def child_results(
                 values.append(error)
     except InvalidPayload as error:
         waits.refuse(error)
+    if mismatches and not return_exceptions:  # last, because a parent can compensate a failure
+        raise waits.permanent(mismatches[0])
     return values
+
+
+def _child_value(
+    codec: ValueCodec, data: bytes, what: str, mismatches: list[InvalidPayload]
+) -> object:
+    """Return a child's result, or the error of one that never matched its return annotation."""
+    try:
+        return decode_result(codec, data, what)
+    except InvalidPayload as error:
+        if not is_mismatch(data):  # the annotation has changed, so a replay must not continue
+            raise
+        error.hint = "correct the annotation, and then redrive the parent if it has failed"
+        mismatches.append(error)
+        return error
 
 
 def _child_error(waits: Waits, wait: WaitRecord, job: str, seq: int, data: bytes) -> JobError:
