@@ -15,6 +15,8 @@ from embedq.errors import StaleLease, StorageError
 if TYPE_CHECKING:
     from asyncio import Task
 
+    from embedq.workers.invocation import Invocation
+
 R = TypeVar("R")
 
 _log = logging.getLogger("embedq.jobs")
@@ -141,6 +143,16 @@ def write_fenced(delivery: Delivery[Any], method: Callable[..., R], *args: objec
 
 
 def _record_stale_write(delivery: Delivery[Any]) -> None:
-    reference = getattr(delivery, "invocation", None)
-    if reference is not None and (invocation := reference()) is not None:
+    if (invocation := _invocation_of(delivery)) is not None:
         invocation.has_stale_write = True
+
+
+def record_step_error(delivery: Delivery[Any], error: BaseException) -> None:
+    """Keep the exception of a step that is retried, so that a sandbox can raise it."""
+    if (invocation := _invocation_of(delivery)) is not None and invocation.step_error is None:
+        invocation.step_error = error
+
+
+def _invocation_of(delivery: Delivery[Any]) -> Invocation | None:
+    reference = getattr(delivery, "invocation", None)
+    return None if reference is None else reference()

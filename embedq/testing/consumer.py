@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import random
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +18,7 @@ from embedq.broker.limits.options import apply_limits
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
-from embedq.errors import GroupNotFound
+from embedq.errors import GroupNotFound, StaleLease
 from embedq.message import ErrorInfo
 from embedq.payload import decode
 from embedq.propagation import context_without
@@ -25,6 +26,7 @@ from embedq.testing.loops import POSTPONES_JOBS, AsyncCall, HandlerResult, Steps
 from embedq.testing.worker_hooks import WorkerHooks
 from embedq.workers.claims import key_tails
 from embedq.workers.invocation import Invocation, Settlements
+from embedq.workers.outcomes import PermanentFailure, decision_in
 from embedq.workers.runner import Runner
 from embedq.workers.spec import ConsumerSpec
 
@@ -79,8 +81,10 @@ class InlineConsumer(Runner):
         self._errors[invocation] = error
         return [] if isinstance(error, Crash) else super().raised(invocation, error)
 
-    def handle_next(self, worker: WorkerHooks, *, crash: bool) -> Steps[list[Attempt]]:
-        """Handle one message or batch, if any is ready."""
+    def handle_next(
+        self, worker: WorkerHooks, on_error: Callable[[BaseException], object], *, crash: bool
+    ) -> Steps[list[Attempt]]:
+        """Handle one message or batch, if any is ready. `on_error` receives a handler's error."""
         engine = self._engine
         if self._is_fair:  # the idle check scans the backlog, which requests the missing keys
             engine.admin.wait_idle([(self.spec.queue, self.spec.group)], 0, retries=False)
@@ -104,6 +108,7 @@ class InlineConsumer(Runner):
             engine.settle([(lease, RELEASED) for lease in leases])
             return []
         error = self._errors.pop(invocation, None)
+        failure = _failure(invocation, error)
         dispositions = {each.lease: each.disposition for each in invocation.deliveries}
         if crash or isinstance(error, Crash):
             cause = ErrorInfo("Crash", "simulated by embedq.testing")
@@ -115,6 +120,8 @@ class InlineConsumer(Runner):
         engine.events.flush()
         if error is not None and _ends_test(error):
             raise error
+        if failure is not None:
+            on_error(failure)
         return [self._attempt(lease, dispositions.get(lease), error) for lease in leases]
 
     def _claim(self) -> list[Lease]:
@@ -171,6 +178,21 @@ def _ends_test(error: BaseException) -> bool:
     """Whether this is a failed assertion, Ctrl-C, or an outcome such as `pytest.fail`."""
     handled = Exception | Crash | DeliveryOutcome | SystemExit
     return isinstance(error, AssertionError) or not isinstance(error, handled)
+
+
+def _failure(invocation: Invocation, error: BaseException | None) -> BaseException | None:
+    """Return the error of a call that is not settled yet, for `Sandbox.raise_errors`."""
+    while isinstance(error, PermanentFailure) and error.__cause__ is not None:
+        error = error.__cause__
+    if error is None or isinstance(error, Crash):
+        return invocation.step_error
+    is_decision = decision_in(error) is not None and not isinstance(error, PermanentFailure)
+    is_cancelled = isinstance(error, StaleLease) and _has_lost_lease(invocation)
+    return invocation.step_error if is_decision or is_cancelled else error
+
+
+def _has_lost_lease(invocation: Invocation) -> bool:
+    return not (invocation.has_own_outcome or all(each.is_held for each in invocation.leases))
 
 
 def _outcome(lease: Lease, disposition: Disposition | None) -> AttemptOutcome:

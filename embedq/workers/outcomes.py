@@ -68,7 +68,7 @@ class OutcomePolicy:
         SystemExit and KeyboardInterrupt only fail the attempt; they do not stop the process.
         After a timeout, the type of the exception depends on the pool, so the policy ignores it.
         """
-        decision = _decision_in(error)
+        decision = decision_in(error)
         if decision is not None:
             return self._decided(decision, attempt_info, redact)
         info = describe_error(error, self._limits, redact)
@@ -145,13 +145,13 @@ def returned_decision(value: object) -> DeliveryOutcome | None:
     return value if isinstance(value, DeliveryOutcome) else None
 
 
-def _decision_in(error: BaseException) -> DeliveryOutcome | None:
+def decision_in(error: BaseException) -> DeliveryOutcome | None:
     """Return the `Retry` or `Reject` raised, also from a group that contains nothing else."""
     if isinstance(error, DeliveryOutcome):
         return error
     if not isinstance(error, BaseExceptionGroup):
         return None
-    found = [_decision_in(each) for each in error.exceptions]
+    found = [decision_in(each) for each in error.exceptions]
     if None in found:
         return None
     return next((each for each in found if isinstance(each, Reject)), found[0])

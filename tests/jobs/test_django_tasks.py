@@ -50,6 +50,10 @@ def echo(value):
     return value
 
 @task
+def inexact() -> str:
+    return
+
+@task
 def show(*args, **kwargs):
     return ascii([args, kwargs])
 
@@ -222,6 +226,32 @@ POOLS = pytest.mark.parametrize(
 )
 
 
+OUTCOMES = """
+import contextlib, django
+django.setup()
+from embedq.contrib.django import broker
+from embedq.testing import Sandbox
+from shop.tasks import echo, fail, inexact
+
+with Sandbox(eager=True, raise_errors=True) as sandbox:
+    try:
+        fail.enqueue()
+    except KeyError:
+        assert [attempt.outcome for attempt in sandbox.attempts] == ["dead"]
+    else:
+        raise AssertionError("enqueue has not raised the error of the task")
+    assert echo.enqueue(1).return_value == 1
+
+broker.around_handler(lambda: contextlib.suppress(KeyError))
+with broker:
+    results = [inexact.enqueue(), fail.enqueue()]
+    broker.join(60)
+    for result in results:
+        result.refresh()
+        assert (result.status, result.return_value, result.attempts) == ("SUCCESSFUL", None, 1)
+"""
+
+
 def run_project(folder, program, options):
     package = "django_tasks" if version("django").startswith("5.") else "django.tasks"
     (folder / "shop").mkdir()
@@ -236,6 +266,11 @@ def run_project(folder, program, options):
         text=True,
     )
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_inexact_annotation_suppressed_error_and_raise_errors(tmp_path):
+    run_project(tmp_path, OUTCOMES, {})
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ from embedq.jobs.attempt import (
     check_timeout,
     check_uninterrupted,
     has_seen_drain,
+    record_step_error,
     write_fenced,
 )
 from embedq.jobs.encoding.values import ValueCodec, step_codec
@@ -375,6 +376,8 @@ class StepCall:
             journal.note_failure(waits.permanent(error), "final", self._name, entry.number)
         elif entry.state == "retrying":
             self._due = entry.due
+            if not isinstance(error, Retry):
+                record_step_error(self._delivery, error)
         return entry.state == "retrying"
 
     def _delay(
