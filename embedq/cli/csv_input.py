@@ -38,7 +38,6 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
 }
-_WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _HEADER_HINT: Final = (
     "pass --header-row N with the line that has the column names, or --columns NAMES if none has"
 )
@@ -136,8 +135,6 @@ class CsvReader:
     def _decode(self, source: Input) -> Iterator[tuple[int, str]]:
         hint = "save it as CSV UTF-8"
         for number, line in filter(None, source.lines(endings=True)):
-            if number == 1 and line.startswith(_WORKBOOK_SIGNATURES):
-                raise self._error(number, "this is a workbook or archive, not CSV", hint)
             if b"\0" in line and (number == 1 or not self._allow_nul):
                 raise self._error(number, "the data is binary, not CSV", hint)
             try:

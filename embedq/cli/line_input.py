@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import BinaryIO, Final, NamedTuple
 
+from embedq.cli.archives import refuse_archive
 from embedq.errors import InvalidOption, LimitExceeded
 from embedq.limits import LIMITS
 from embedq.platform.pipes import has_input
@@ -38,8 +39,8 @@ class Batch(NamedTuple):
 class Input:
     """A file or pipe that is read line by line. `name` identifies it in error messages.
 
-    Text is converted to UTF-8. Binary input is split at LF and is otherwise unchanged.
-    `line_bytes` limits the length of a line, by default to that of a body.
+    Text is converted to UTF-8, and an archive is refused. Binary input is split at LF and is
+    otherwise unchanged. `line_bytes` limits the length of a line, by default to that of a body.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class Input:
         """Yield each line, with its ending if `endings` is true, and None before waiting."""
         chunks: Iterator[bytes] = chain(filter(None, [self._head]), iter(self._read, b""))
         if not self._binary:
-            chunks = iter_utf8(chunks, self.name, self._encoding)
+            chunks = iter_utf8(refuse_archive(chunks, self.name), self.name, self._encoding)
         number = 1
         newline = b""
         rest = bytearray()
