@@ -38,6 +38,7 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
 }
+_BYTE_ORDER_MARK: Final = "\ufeff"
 _HEADER_HINT: Final = (
     "pass --header-row N with the line that has the column names, or --columns NAMES if none has"
 )
@@ -66,6 +67,7 @@ class CsvReader:
         self._name = source.name
         self._decimal = decimal
         self._first_row: dict[str, str] = {}
+        self._skip_note: str | None = None
         lines = islice(self._decode(source), (header_row or 1) - 1, None)
         lines_after_blanks = dropwhile(lambda line: _BLANK_LINE.fullmatch(line[1]), lines)
         sample = _take_sample(lines_after_blanks)
@@ -82,8 +84,11 @@ class CsvReader:
         spaced = texts[0].count(f"{self._delimiter} ") == texts[0].count(self._delimiter) > 0
         rest = (text for _, text in lines_after_blanks)
         self._rows = self._parse(first, chain(texts, rest), spaced=spaced)
-        names = columns.split(",") if columns else next(self._rows, (first, [""]))[1]
-        self._columns = [name.strip() for name in names]
+        names = columns.split(",") if columns else []
+        #: The fields of the header row, or the given names if the file has none.
+        self._header = names if names and not header_row else next(self._rows, (first, [""]))[1]
+        self._columns = [name.strip() for name in names or self._header]
+        self._check_width(first)
         self._check_columns(first, explicit=bool(columns or header_row))
         self._converters = dict(map(self._parse_type, types))
 
@@ -106,20 +111,26 @@ class CsvReader:
         required = max(index for index, name in enumerate(columns, 1) if name)
         has_unnamed = "" in columns
         for number, fields in self._rows:
+            if self._is_header(fields, one_column=required == 1):
+                raise self._error(number, "the header row is repeated", "remove this line")
             if len(fields) < required or "".join(fields[len(columns) :]).strip():
                 problem = f"expected {pluralize(required, 'field')}, got {len(fields)}"
                 hint = f"correct the row, and quote values that contain {self._delimiter!r}"
                 if not self._first_row:
                     hint += "; if there is a title above the column names, pass --header-row N"
                 raise self._error(number, problem, hint)
-            if fields == columns and required > 1:
-                raise self._error(number, "the header row is repeated", "remove this line")
             row = dict(zip(columns, fields, strict=False))
             if has_unnamed:
                 self._check_unnamed(number, fields)
                 row.pop("", None)
+                if not any(map(str.strip, row.values())):
+                    continue
             self._first_row = self._first_row or row
             yield number, row
+
+    def notes(self) -> list[str]:
+        """Return what the user must be told about the rows that have been read."""
+        return list(filter(None, [self._skip_note]))
 
     def suggested_types(self) -> str:
         """Return --type options for the numbers in the first row, unless types were given."""
@@ -192,12 +203,42 @@ class CsvReader:
         if not seen:
             raise self._error(number, "there are no column names", _HEADER_HINT)
 
+    def _check_width(self, number: int) -> None:
+        """Refuse replacement names that do not correspond to the fields of the header row."""
+        count = len(self._columns)
+        if count > len(self._header) or any(map(str.strip, self._header[count:])):
+            problem = (
+                f"--columns has {pluralize(count, 'name')}, but the header row has "
+                f"{pluralize(len(self._header), 'column')}"
+            )
+            hint = "give one name per column; to skip the first column, start with a comma"
+            raise self._error(number, problem, hint)
+
+    def _is_header(self, fields: list[str], *, one_column: bool) -> bool:
+        """Return whether a row repeats the header row, as in files that were concatenated."""
+        headers = (self._header, self._columns)
+        if fields[0].startswith(_BYTE_ORDER_MARK):
+            # After the mark, the parser has treated the quotes of the first name as text.
+            return self._unquoted(fields) in map(self._unquoted, headers)
+        return not one_column and fields in headers  # a single value may equal its column's name
+
+    def _unquoted(self, fields: list[str]) -> str:
+        line = self._delimiter.join(fields)
+        return re.sub(f'[" {_BYTE_ORDER_MARK}]', "", line).rstrip(self._delimiter)
+
     def _check_unnamed(self, number: int, fields: list[str]) -> None:
+        """Refuse values without a column name, except the row labels that pandas and R write."""
         for index, (name, value) in enumerate(zip(self._columns, fields, strict=False), 1):
-            if not name and value.strip():
+            if name or not value.strip():
+                continue
+            if index > 1:
                 problem = f"column {index} has the value {short_repr(value)} but no name"
                 hint = "name the column; if there is a title above the names, pass --header-row N"
                 raise self._error(number, problem, hint)
+            self._skip_note = self._skip_note or (
+                f"skipped column 1 of {self._name}, because it has no name; "
+                f"its first value is {short_repr(value)} on line {number}"
+            )
 
     def _parse_type(self, option: str) -> tuple[str, Callable[[str], object]]:
         converters: dict[str, Callable[[str], object]] = {

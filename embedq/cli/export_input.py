@@ -53,6 +53,7 @@ class ExportFile:
         #: What the numbers of `records` count.
         self.unit = "row" if self._is_sqlite else "line"
         self._rows = 0
+        self._csv_reader: CsvReader | None = None
 
     def records(self) -> Iterator[tuple[int, Fields] | None]:
         """Yield the number and fields of each record, and None before waiting for a pipe."""
@@ -61,6 +62,10 @@ class ExportFile:
             if record is not None:
                 self._check_names(*record)
             yield record
+
+    def notes(self) -> list[str]:
+        """Return what the user must be told about the records that have been read."""
+        return self._csv_reader.notes() if self._csv_reader else []
 
     def estimate_total(self, done: int) -> int:
         """Estimate the number of records after `done` were read. 0 means unknown."""
@@ -108,7 +113,7 @@ class ExportFile:
                 yield number, fields
 
     def _csv(self) -> Iterator[tuple[int, Fields]]:
-        reader = CsvReader(self._source, allow_nul=True, **self._csv_options)
+        reader = self._csv_reader = CsvReader(self._source, allow_nul=True, **self._csv_options)
         names = [name.lower().replace(" ", "_").replace("-", "_") for name in reader.columns]
         self._check_names(self._csv_options.get("header_row") or 1, names)
         for number, row in reader.rows():

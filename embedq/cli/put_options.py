@@ -55,7 +55,10 @@ csv_options = combine(
     click.option(
         "--columns",
         metavar="NAMES",
-        help="With --csv, comma-separated names for a file without a header row.",
+        help=(
+            "With --csv, comma-separated names for a file without a header row. With "
+            "--header-row, they replace the names in that row."
+        ),
     ),
 )
 
@@ -114,8 +117,6 @@ def check_csv_options(options: dict[str, Any], *, csv: bool) -> None:
     for name, flag in CSV_OPTIONS.items():
         if options[name] and not csv:
             raise click.UsageError(f"{flag} requires --csv")
-    if options["columns"] and options["header_row"]:
-        raise click.UsageError("--columns and --header-row cannot be used together")
 
 
 def parse_message_options(options: dict[str, Any]) -> PutOptions:

@@ -71,6 +71,40 @@ def embedq(tmp_path, monkeypatch):
     return Command(tmp_path / "q.db")
 
 
+@dataclass
+class LoadedCsv:
+    """The outcome of a command that read a CSV file."""
+
+    command: Command
+    exit_code: int
+    stderr: str
+
+    @property
+    def rows(self) -> list[dict]:
+        """The stored rows of a command that must have succeeded."""
+        assert self.exit_code == 0, self.stderr
+        bodies = map(json.loads, self.command.bodies())
+        return [body.get("kwargs", body) for body in bodies]
+
+    @property
+    def refusal(self) -> str:
+        """The error of a command that must have refused the file and stored nothing."""
+        assert (self.exit_code, self.command.db.exists()) == (2, False), self.stderr
+        return self.stderr
+
+
+@pytest.fixture(params=["put q --csv --file", "jobs enqueue ship --queue q --csv"])
+def load_csv(embedq, request):
+    """Pass a CSV file to each of the commands that store its rows."""
+
+    def load(data: str | bytes, *options: str) -> LoadedCsv:
+        Path("f.csv").write_bytes(data.encode() if isinstance(data, str) else data)
+        result = embedq(*request.param.split(), "f.csv", *options)
+        return LoadedCsv(embedq, result.exit_code, result.stderr)
+
+    return load
+
+
 @pytest.fixture
 def short_wait(embedq, monkeypatch):
     """Shorten the wait for a locked database. The test must not connect to a host."""

@@ -186,6 +186,8 @@ def _enqueue_rows(
                 names = ", ".join(map(short_repr, parse_call(body).kwargs))
                 text = f"keyword arguments: {names}; without a header row, use --columns"
                 output.note(text, as_json=common.json)
+            for text in reader.notes():
+                output.note(text, as_json=common.json)
             for receipt in producer.store(_batches(table.rows())):
                 stored += 1
                 bar(stored, total)

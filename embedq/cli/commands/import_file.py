@@ -143,6 +143,9 @@ class _Importer:
         except (KeyboardInterrupt, SystemExit):
             output.note(f"interrupted: {_CONTINUE}", as_json=common.json)
             raise
+        finally:
+            for text in self._source.notes():
+                output.note(text, as_json=common.json)
         return counts
 
     def _batches(self) -> Iterator[tuple[list[Record], bool]]:

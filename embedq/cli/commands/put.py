@@ -342,6 +342,8 @@ class _Importer:
             except EmbedqError as error:
                 self._add_progress(error)
                 raise
+            for text in reader.notes():
+                self._note(text)
             self._put_batches(batched(table.rows()), source.name, JSON, total)
         if flags := reader.suggested_types():
             self._note(f"hint: values are put as strings; for numbers, use {flags}")
