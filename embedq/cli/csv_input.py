@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import csv
-import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, dropwhile, islice
 from typing import Final
 
 import msgspec
 
+from embedq.cli.csv_dates import DateParser
+from embedq.cli.csv_numbers import NumberParser
+from embedq.cli.csv_types import RowConverter
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Input, Line, too_long
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
@@ -26,19 +28,10 @@ _BLANK_LINE: Final = re.compile(r"[\s,;]*")
 #: A number or date, which is unlikely to be a column name.
 _VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
 _PLAIN_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)([.,][0-9]+)?")
-_FLOAT: Final = re.compile(r"[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?")
-_INTEGER: Final = re.compile(r"([-+]?[0-9]+)(\.0*)?")
-_AMBIGUOUS_NUMBER: Final = re.compile(r"[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}")
-#: Digits in groups of three, by decimal separator.
-_GROUPED: Final = {
-    ".": re.compile(r"[-+]?[1-9][0-9]{0,2}([,'\u2019\s])[0-9]{3}(\1[0-9]{3})*(\.[0-9]*)?"),
-    ",": re.compile(r"[-+]?[1-9][0-9]{0,2}([.'\u2019\s])[0-9]{3}(\1[0-9]{3})*(,[0-9]*)?"),
-}
-_BOOLEANS: Final = {
-    **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
-    **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
-}
 _BYTE_ORDER_MARK: Final = "\ufeff"
+_DECIMAL_COMMA_HINT: Final = (
+    "; for one column of numbers such as 9,50, pass --delimiter semicolon --decimal ,"
+)
 _HEADER_HINT: Final = (
     "pass --header-row N with the line that has the column names, or --columns NAMES if none has"
 )
@@ -58,6 +51,7 @@ class CsvReader:
         types: Sequence[str] = (),
         delimiter: str | None = None,
         decimal: str | None = None,
+        date_format: str | None = None,
         header_row: int | None = None,
         columns: str | None = None,
         allow_nul: bool = False,
@@ -65,7 +59,6 @@ class CsvReader:
         csv.field_size_limit(max(csv.field_size_limit(), source.line_bytes))
         self._allow_nul = allow_nul
         self._name = source.name
-        self._decimal = decimal
         self._first_row: dict[str, str] = {}
         self._skip_note: str | None = None
         lines = islice(self._decode(source), (header_row or 1) - 1, None)
@@ -90,7 +83,10 @@ class CsvReader:
         self._columns = [name.strip() for name in names or self._header]
         self._check_width(first)
         self._check_columns(first, explicit=bool(columns or header_row))
-        self._converters = dict(map(self._parse_type, types))
+        self._numbers = NumberParser(self._name, decimal, comma_separated=self._delimiter == ",")
+        self._converter = RowConverter(
+            self._name, self.columns, types, self._numbers, DateParser(date_format)
+        )
 
     @property
     def columns(self) -> list[str]:
@@ -100,7 +96,7 @@ class CsvReader:
     def messages(self) -> Iterator[Line]:
         """Yield the line number and JSON body of each row."""
         for number, row in self.rows():
-            body = msgspec.json.encode(self._convert(number, row) if self._converters else row)
+            body = msgspec.json.encode(self._converter.convert(number, row))
             if len(body) > LIMITS.body_bytes:
                 raise too_long(self._name, number)
             yield number, body
@@ -118,6 +114,8 @@ class CsvReader:
                 hint = f"correct the row, and quote values that contain {self._delimiter!r}"
                 if not self._first_row:
                     hint += "; if there is a title above the column names, pass --header-row N"
+                if len(columns) == 1 and self._delimiter == ",":
+                    hint += _DECIMAL_COMMA_HINT
                 raise self._error(number, problem, hint)
             row = dict(zip(columns, fields, strict=False))
             if has_unnamed:
@@ -130,14 +128,14 @@ class CsvReader:
 
     def notes(self) -> list[str]:
         """Return what the user must be told about the rows that have been read."""
-        return list(filter(None, [self._skip_note]))
+        return list(filter(None, [self._skip_note, self._numbers.warning()]))
 
     def suggested_types(self) -> str:
         """Return --type options for the numbers in the first row, unless types were given."""
         return " ".join(
             "--type " + quote(f"{name}={'float' if match[2] else 'int'}")
             for name, value in self._first_row.items()
-            if not self._converters and (match := _PLAIN_NUMBER.fullmatch(value))
+            if not self._converter.types and (match := _PLAIN_NUMBER.fullmatch(value))
         )
 
     def _error(self, number: int, problem: str, hint: str) -> InvalidPayload:
@@ -173,6 +171,8 @@ class CsvReader:
             if 2 * counts.count(1) <= len(counts):
                 problem = f"one column name is followed by {_DELIMITERS[each]}-separated rows"
                 hint = "pass --header-row N to skip a title, or --delimiter for a single column"
+                if each == ",":
+                    hint += _DECIMAL_COMMA_HINT
                 raise self._error(number, problem, hint)
         return ","
 
@@ -239,79 +239,6 @@ class CsvReader:
                 f"skipped column 1 of {self._name}, because it has no name; "
                 f"its first value is {short_repr(value)} on line {number}"
             )
-
-    def _parse_type(self, option: str) -> tuple[str, Callable[[str], object]]:
-        converters: dict[str, Callable[[str], object]] = {
-            "text": str,
-            "int": self._to_int,
-            "float": self._to_float,
-            "bool": _to_bool,
-            "json": msgspec.json.decode,
-        }
-        name, _, kind = option.rpartition("=")
-        if not name or kind.lower() not in converters:
-            raise InvalidOption(
-                f"--type must be COLUMN=TYPE, got {option!r}",
-                hint=f"valid types: {', '.join(converters)}",
-                argument="type",
-            )
-        if name not in self._columns:
-            known = ", ".join(map(short_repr, filter(None, self._columns)))
-            raise InvalidOption(
-                f"--type {option}: {self._name} has no column {name!r}; its columns are {known}",
-                hint="names are case-sensitive; to skip a title, pass --header-row N",
-                argument="type",
-            )
-        return name, converters[kind.lower()]
-
-    def _convert(self, number: int, row: dict[str, str]) -> dict[str, object]:
-        converted: dict[str, object] = dict(row)
-        for name, convert in self._converters.items():
-            if convert is str:
-                continue
-            text = row[name].strip()
-            try:
-                converted[name] = convert(text) if text else None
-            except (ValueError, msgspec.DecodeError, RecursionError) as error:
-                problem = f"cannot convert {short_repr(text)} in column {name!r}: {error}"
-                hint = "correct the value, or check --type and --decimal"
-                raise self._error(number, problem, hint) from None
-        return converted
-
-    def _normalize_number(self, text: str) -> str:
-        """Remove thousands separators and convert a decimal comma to a point."""
-        text = text.replace("\N{MINUS SIGN}", "-")
-        decimal = self._decimal
-        if decimal is None:
-            # Spreadsheets use comma delimiters only in locales with a decimal point.
-            if _AMBIGUOUS_NUMBER.fullmatch(text) and ("," in text or self._delimiter != ","):
-                raise ValueError("it could have a decimal or a thousands separator")
-            is_comma = text.count(",") == 1 and text.rfind(",") > text.rfind(".")
-            decimal = "," if is_comma or text.count(".") > 1 else "."
-        if grouped := _GROUPED[decimal].fullmatch(text):
-            text = text.replace(grouped[1], "")
-        if decimal == "," and "." in text:
-            raise ValueError("expected a number with a decimal comma")
-        return text.replace(decimal, ".")
-
-    def _to_int(self, text: str) -> int:
-        if text.isdecimal():
-            return int(text)
-        if match := _INTEGER.fullmatch(self._normalize_number(text)):
-            return int(match[1])
-        raise ValueError("expected an integer")
-
-    def _to_float(self, text: str) -> float:
-        text = self._normalize_number(text)
-        if _FLOAT.fullmatch(text) and math.isfinite(value := float(text)):
-            return value
-        raise ValueError("expected a number")
-
-
-def _to_bool(text: str) -> bool:
-    if text.lower() not in _BOOLEANS:
-        raise ValueError("expected true or false")
-    return _BOOLEANS[text.lower()]
 
 
 def _take_sample(lines: Iterator[tuple[int, str]]) -> list[tuple[int, str]]:

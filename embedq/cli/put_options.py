@@ -22,6 +22,7 @@ CSV_OPTIONS: Final = {
     "types": "--type",
     "delimiter": "--delimiter",
     "decimal": "--decimal",
+    "date_format": "--date-format",
     "header_row": "--header-row",
     "columns": "--columns",
 }
@@ -35,7 +36,8 @@ csv_options = combine(
         metavar="COLUMN=TYPE",
         multiple=True,
         help=(
-            "With --csv, convert a column to int, float, bool or json. Repeatable. Default: text."
+            "With --csv, read a column as text, int, float, bool, date or json, and its empty "
+            "cells as null. Repeatable. Other columns are strings."
         ),
     ),
     click.option(
@@ -45,6 +47,11 @@ csv_options = combine(
     ),
     click.option(
         "--decimal", type=click.Choice([".", ","]), help="With --csv, the decimal separator."
+    ),
+    click.option(
+        "--date-format",
+        metavar="FORMAT",
+        help='With --type COLUMN=date, a strptime format such as "%d.%m.%Y". Default: ISO 8601.',
     ),
     click.option(
         "--header-row",
@@ -113,10 +120,13 @@ message_options = combine(
 
 
 def check_csv_options(options: dict[str, Any], *, csv: bool) -> None:
-    """Refuse CSV options that would have no effect or that conflict."""
+    """Refuse CSV options that would have no effect."""
     for name, flag in CSV_OPTIONS.items():
         if options[name] and not csv:
             raise click.UsageError(f"{flag} requires --csv")
+    has_dates = any(each.lower().endswith("=date") for each in options["types"])
+    if options["date_format"] is not None and not has_dates:
+        raise click.UsageError("--date-format requires --type COLUMN=date")
 
 
 def parse_message_options(options: dict[str, Any]) -> PutOptions:

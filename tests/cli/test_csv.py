@@ -161,6 +161,7 @@ def test_an_error_in_the_last_row_stores_nothing(embedq):
         "--csv --dedup-key k",
         "--csv --type c=int",
         "--csv --type a=date",
+        "--csv --type a=uuid",
         "--csv --delimiter ab",
         "--csv --encoding hex",
         "--csv --header-row 9",

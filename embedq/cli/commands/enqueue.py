@@ -182,11 +182,7 @@ def _enqueue_rows(
         bar = stack.enter_context(output.Progress("enqueueing calls", as_json=common.json))
         try:
             total = table.load(_calls(call, reader, source.name), lambda _: bar(0, 0))
-            for _, body in islice(table.rows(), 1):
-                names = ", ".join(map(short_repr, parse_call(body).kwargs))
-                text = f"keyword arguments: {names}; without a header row, use --columns"
-                output.note(text, as_json=common.json)
-            for text in reader.notes():
+            for text in (*_keyword_notes(table.rows()), *reader.notes()):
                 output.note(text, as_json=common.json)
             for receipt in producer.store(_batches(table.rows())):
                 stored += 1
@@ -209,6 +205,13 @@ def _enqueue_rows(
     if flags := reader.suggested_types():
         text = f"hint: values are passed as strings; for numbers, use {flags}"
         output.note(text, as_json=common.json)
+
+
+def _keyword_notes(rows: Iterable[Line]) -> Iterator[str]:
+    """Yield a note that names the keyword arguments of the first call, if there is one."""
+    for _, body in islice(rows, 1):
+        names = ", ".join(map(short_repr, parse_call(body).kwargs))
+        yield f"keyword arguments: {names}; without a header row, use --columns"
 
 
 def _calls(call: Call, reader: CsvReader, source: str) -> Iterator[Line]:
