@@ -28,10 +28,8 @@ _BLANK_LINE: Final = re.compile(r"[\s,;]*")
 #: A number or date, which is unlikely to be a column name.
 _VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
 _PLAIN_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)([.,][0-9]+)?")
+_NUMBER_WITH_COMMA: Final = re.compile(r"[-+]?[0-9][0-9.\s]*(,[0-9]+)+(\.[0-9]+)?")
 _BYTE_ORDER_MARK: Final = "\ufeff"
-_DECIMAL_COMMA_HINT: Final = (
-    "; for one column of numbers such as 9,50, pass --delimiter semicolon --decimal ,"
-)
 _HEADER_HINT: Final = (
     "pass --header-row N with the line that has the column names, or --columns NAMES if none has"
 )
@@ -115,7 +113,7 @@ class CsvReader:
                 if not self._first_row:
                     hint += "; if there is a title above the column names, pass --header-row N"
                 if len(columns) == 1 and self._delimiter == ",":
-                    hint += _DECIMAL_COMMA_HINT
+                    hint += _number_column_hint([",".join(fields)])
                 raise self._error(number, problem, hint)
             row = dict(zip(columns, fields, strict=False))
             if has_unnamed:
@@ -171,9 +169,7 @@ class CsvReader:
             if 2 * counts.count(1) <= len(counts):
                 problem = f"one column name is followed by {_DELIMITERS[each]}-separated rows"
                 hint = "pass --header-row N to skip a title, or --delimiter for a single column"
-                if each == ",":
-                    hint += _DECIMAL_COMMA_HINT
-                raise self._error(number, problem, hint)
+                raise self._error(number, problem, hint + _number_column_hint(sample))
         return ","
 
     def _parse(
@@ -236,9 +232,16 @@ class CsvReader:
                 hint = "name the column; if there is a title above the names, pass --header-row N"
                 raise self._error(number, problem, hint)
             self._skip_note = self._skip_note or (
-                f"skipped column 1 of {self._name}, because it has no name; "
-                f"its first value is {short_repr(value)} on line {number}"
+                f"skipped column 1 of {self._name}, which has the value {short_repr(value)} on "
+                f"line {number} but no name; name the column to keep it"
             )
+
+
+def _number_column_hint(lines: Iterable[str]) -> str:
+    """Return an addition to a hint if a line is one number that was split at its comma."""
+    if any(_NUMBER_WITH_COMMA.fullmatch(line.strip()) for line in lines):
+        return "; for one column of numbers such as 9,50, pass --delimiter semicolon and --decimal"
+    return ""
 
 
 def _take_sample(lines: Iterator[tuple[int, str]]) -> list[tuple[int, str]]:

@@ -71,6 +71,14 @@ def test_text_columns_do_not_decide_the_decimal_separator(load_csv):
     assert (result.rows[0]["price"], "warning" in result.stderr) == (1.25, False)
 
 
+@pytest.mark.parametrize(
+    ("rows", "is_number"),
+    [("9,50\n1,5\n", True), ("1\n2\n9,50\n", True), ("a,b\n1,x\n", False), ("1\n2\n3,x\n", False)],
+)
+def test_error_for_one_column_names_the_decimal_option_only_for_numbers(load_csv, rows, is_number):
+    assert ("--decimal" in load_csv(f"price\n{rows}").refusal) == is_number
+
+
 #: The decimal and thousands separators of German, English and French.
 LOCALES = [(",", "."), (".", ","), *((",", space) for space in " \u00a0\u202f")]
 #: Many small values, because only those below a million can be ambiguous.
