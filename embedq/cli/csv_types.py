@@ -65,7 +65,8 @@ class RowConverter:
                 return self._dates.to_iso(text)
             case "json":
                 return msgspec.json.decode(text)
-        return text
+            case _:
+                return text
 
     def _parse_option(self, option: str, columns: Sequence[str]) -> tuple[str, str]:
         column, _, kind = option.rpartition("=")
