@@ -11,7 +11,7 @@ from embedq.cli.csv_dates import DateParser
 from embedq.cli.csv_numbers import NumberParser
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 
-_TYPES: Final = ("text", "int", "float", "bool", "date", "json")
+_TYPES: Final = ("text", "text-or-null", "int", "float", "bool", "date", "json")
 _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
@@ -39,7 +39,9 @@ class RowConverter:
         """Return a row with its typed cells converted. An empty one becomes None."""
         converted: dict[str, object] = dict(row)
         for column, kind in self.types.items():
-            text = row[column] if kind == "text" else row[column].strip()
+            if kind == "text":  # the default, which keeps an empty cell
+                continue
+            text = row[column] if kind == "text-or-null" else row[column].strip()
             try:
                 converted[column] = self._convert_cell(kind, text, line) if text else None
             except (ValueError, msgspec.DecodeError, RecursionError) as error:

@@ -36,8 +36,8 @@ csv_options = combine(
         metavar="COLUMN=TYPE",
         multiple=True,
         help=(
-            "With --csv, read a column as text, int, float, bool, date or json, and its empty "
-            "cells as null. Repeatable. Other columns are strings."
+            "With --csv, convert a column to int, float, bool, date, json or text-or-null, and "
+            "its empty cells to null. Repeatable. Default: text."
         ),
     ),
     click.option(

@@ -132,9 +132,10 @@ def test_number_is_exact_or_a_message_names_the_decimal_option(
     assert read(decimal=decimal, delimiter=delimiter) == (expected, [])
 
 
-def test_text_is_unchanged_and_an_empty_cell_is_null(load_csv):
-    result = load_csv("code,note\n 007 ,\n,x\n ,x\n", "--type", "code=text")
-    assert [row["code"] for row in result.rows] == [" 007 ", None, " "]
+@pytest.mark.parametrize(("kind", "empty"), [("text-or-null", None), ("text", "")])
+def test_text_is_unchanged_and_an_empty_cell_is_null_on_request(load_csv, kind, empty):
+    result = load_csv("code,note\n 007 ,\n,x\n ,x\n", "--type", f"code={kind}")
+    assert [row["code"] for row in result.rows] == [" 007 ", empty, " "]
     assert result.rows[0]["note"] == ""
 
 
