@@ -18,6 +18,7 @@ JOB_MODULES: Final = (
     "embedq.app.named_calls",
     "embedq.app.worker_info",
     "embedq.broker.aio",
+    "embedq.broker.jobs.cron_hints",
     "embedq.broker.jobs.status",
     "embedq.broker.jobs.timetable",
     "embedq.broker.redaction_rules",

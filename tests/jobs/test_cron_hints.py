@@ -49,7 +49,6 @@ def weekly(*days):
         ("0 7 * * fri-tue/2", weekly(2, 5, 7)),
         ("0 7 * * monday-friday/2", weekly(1, 3, 5)),
         ("0 7 * * monday#2", [8]),
-        ("0 7 15 * mon-sun", [15]),
         ("0 7 */2 * sat-sun", [7, 13, 21, 27]),
         ("0 0 7 * * sat-sun", weekly(6, 7)),
         ("0 7 15 * ?", [15]),
@@ -70,6 +69,10 @@ def test_every_range_of_full_names_has_a_hint():
     for first, length in product(range(7), range(7)):
         days = sorted((first + offset) % 7 + 1 for offset in range(length + 1))
         assert hinted_days(f"0 7 * * {WEEK[first]}-{WEEK[(first + length) % 7]}") == weekly(*days)
+
+
+def test_whole_week_matches_every_day_beside_a_day_of_the_month():
+    assert hinted_days("0 7 15 * mon-sun") == list(range(1, 29))
 
 
 def test_hint_says_that_either_restricted_day_field_matches():

@@ -48,7 +48,7 @@ def _weekday_term(term: str) -> str:
         return term
     week = len(_DAYS)
     days = [_DAYS[number % week] for number in range(first, last + week + 1, step)]
-    return "*" if len(days) == week else ",".join(days)
+    return "sun-sat" if len(days) == week else ",".join(days)
 
 
 def _abbreviate(word: re.Match[str]) -> str:
