@@ -98,6 +98,7 @@ class CsvReader:
             if len(body) > LIMITS.body_bytes:
                 raise too_long(self._name, number)
             yield number, body
+        self._numbers.check_separator()
 
     def rows(self) -> Iterator[tuple[int, dict[str, str]]]:
         """Yield the line number and the cells of each row, by column name."""
@@ -119,8 +120,6 @@ class CsvReader:
             if has_unnamed:
                 self._check_unnamed(number, fields)
                 row.pop("", None)
-                if not any(map(str.strip, row.values())):
-                    continue
             self._first_row = self._first_row or row
             yield number, row
 
@@ -227,13 +226,15 @@ class CsvReader:
         for index, (name, value) in enumerate(zip(self._columns, fields, strict=False), 1):
             if name or not value.strip():
                 continue
-            if index > 1:
+            # A first row without a label is probably a second header row, or the table's own.
+            if index > 1 or (self._first_row and not self._skip_note):
                 problem = f"column {index} has the value {short_repr(value)} but no name"
                 hint = "name the column; if there is a title above the names, pass --header-row N"
                 raise self._error(number, problem, hint)
             self._skip_note = self._skip_note or (
                 f"skipped column 1 of {self._name}, which has the value {short_repr(value)} on "
-                f"line {number} but no name; name the column to keep it"
+                f"line {number} but no name; name the column to keep it, or pass --header-row N "
+                "if there is a title above the names"
             )
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from embedq.cli.csv_dates import DateParser
-from embedq.cli.csv_numbers import NumberParser
+from embedq.cli.csv_numbers import Cell, NumberParser
 from embedq.errors import InvalidOption, InvalidPayload, short_repr
 
 _TYPES: Final = ("text", "text-or-null", "int", "float", "bool", "date", "json")
@@ -43,7 +43,8 @@ class RowConverter:
                 continue
             text = row[column] if kind == "text-or-null" else row[column].strip()
             try:
-                converted[column] = self._convert_cell(kind, text, line) if text else None
+                cell = Cell(line, column, text)
+                converted[column] = self._convert_cell(kind, cell) if text else None
             except (ValueError, msgspec.DecodeError, RecursionError) as error:
                 option = "--date-format" if kind == "date" else "--decimal"
                 raise InvalidPayload(
@@ -52,23 +53,22 @@ class RowConverter:
                     hint=f"correct the value, or check --type and {option}",
                     line=line,
                 ) from None
-        self._numbers.check_separator()
         return converted
 
-    def _convert_cell(self, kind: str, text: str, line: int) -> object:
+    def _convert_cell(self, kind: str, cell: Cell) -> object:
         match kind:
             case "int":
-                return self._numbers.to_int(text, line)
+                return self._numbers.to_int(cell)
             case "float":
-                return self._numbers.to_float(text, line)
+                return self._numbers.to_float(cell)
             case "bool":
-                return _to_bool(text)
+                return _to_bool(cell.text)
             case "date":
-                return self._dates.to_iso(text)
+                return self._dates.to_iso(cell.text)
             case "json":
-                return msgspec.json.decode(text)
+                return msgspec.json.decode(cell.text)
             case _:
-                return text
+                return cell.text
 
     def _parse_option(self, option: str, columns: Sequence[str]) -> tuple[str, str]:
         column, _, kind = option.rpartition("=")

@@ -100,6 +100,11 @@ def note(text: str, *, as_json: bool, keep: str = "") -> None:
             click.echo(escape_controls(text, keep=keep), err=True)
 
 
+def warn(text: str) -> None:
+    """Print a message about skipped or uncertain input to standard error, even with --json."""
+    note(text, as_json=False)
+
+
 def print_error(
     code: str, message: str, hint: str | None, details: dict[str, object], *, as_json: bool
 ) -> None:

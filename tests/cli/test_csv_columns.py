@@ -14,16 +14,28 @@ ROWS = [{"sku": "a", "qty": "3"}, {"sku": "b", "qty": "4"}]
     "text",
     [
         pytest.param(",sku,qty\n0,a,3\n1,b,4\n", id="pandas"),
-        pytest.param(",sku,qty\n0,a,3\n1,,\n2,b,4\n", id="pandas with an empty row"),
         pytest.param('"","sku","qty"\n"1","a",3\n"2","b",4\n', id="write.csv"),
         pytest.param('"";"sku";"qty"\r\n"first";"a";3\r\n"second";"b";4\r\n', id="write.csv2"),
-        pytest.param("\tsku\tqty\n\ta\t3\n1\tb\t4\n", id="tabs"),
+        pytest.param("\tsku\tqty\n0\ta\t3\n\tb\t4\n", id="tabs"),
     ],
 )
 def test_unnamed_first_column_is_skipped_with_one_note(load_csv, text):
     result = load_csv(text)
     assert result.rows == ROWS
     assert result.stderr.count("skipped column 1") == 1
+
+
+def test_row_with_only_a_label_is_kept(load_csv):
+    assert load_csv(",amount\nA-17,5\nA-18,\n").rows == [{"amount": "5"}, {"amount": ""}]
+
+
+def test_second_header_row_is_not_taken_for_data(load_csv):
+    assert "line 3: column 1" in load_csv(",id,price\n,min,max\na,1,2\n").refusal
+
+
+def test_skipped_column_and_uncertain_number_are_reported_with_json_output(load_csv):
+    result = load_csv(",price\n0,25.000\n", "--type", "price=float", "--json")
+    assert all(part in result.stderr for part in ("skipped column 1", "--decimal"))
 
 
 def test_empty_first_column_gets_no_note(load_csv):

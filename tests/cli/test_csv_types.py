@@ -36,6 +36,12 @@ def test_ambiguous_number_is_refused_in_a_file_with_a_decimal_comma(load_csv, ro
     assert all(part in refusal for part in ("line 2", "line 4", "--decimal"))
 
 
+def test_decimal_point_in_the_same_column_resolves_an_ambiguous_number(load_csv):
+    text = 'lat,price\n48.137,"9,50"\n52.52,"3,20"\n'
+    result = load_csv(text, "--type", "lat=float", "--type", "price=float")
+    assert result.rows == [{"lat": 48.137, "price": 9.5}, {"lat": 52.52, "price": 3.2}]
+
+
 def test_decimal_option_resolves_the_conflict(load_csv):
     result = load_csv('qty,price\n3,"9,50"\n2.000,1.200\n', *NUMBERS, "--decimal", ",")
     assert result.rows == [{"qty": 3, "price": 9.5}, {"qty": 2000, "price": 1200.0}]

@@ -182,8 +182,11 @@ def _enqueue_rows(
         bar = stack.enter_context(output.Progress("enqueueing calls", as_json=common.json))
         try:
             total = table.load(_calls(call, reader, source.name), lambda _: bar(0, 0))
-            for text in (*_keyword_notes(table.rows()), *reader.notes()):
+            for _, body in islice(table.rows(), 1):
+                names = ", ".join(map(short_repr, parse_call(body).kwargs))
+                text = f"keyword arguments: {names}; without a header row, use --columns"
                 output.note(text, as_json=common.json)
+            _print_notes(reader)
             for receipt in producer.store(_batches(table.rows())):
                 stored += 1
                 bar(stored, total)
@@ -207,11 +210,9 @@ def _enqueue_rows(
         output.note(text, as_json=common.json)
 
 
-def _keyword_notes(rows: Iterable[Line]) -> Iterator[str]:
-    """Yield a note that names the keyword arguments of the first call, if there is one."""
-    for _, body in islice(rows, 1):
-        names = ", ".join(map(short_repr, parse_call(body).kwargs))
-        yield f"keyword arguments: {names}; without a header row, use --columns"
+def _print_notes(reader: CsvReader) -> None:
+    for text in reader.notes():
+        output.warn(text)
 
 
 def _calls(call: Call, reader: CsvReader, source: str) -> Iterator[Line]:

@@ -145,7 +145,7 @@ class _Importer:
             raise
         finally:
             for text in self._source.notes():
-                output.note(text, as_json=common.json)
+                output.warn(text)
         return counts
 
     def _batches(self) -> Iterator[tuple[list[Record], bool]]:

@@ -343,7 +343,7 @@ class _Importer:
                 self._add_progress(error)
                 raise
             for text in reader.notes():
-                self._note(text)
+                output.warn(text)
             self._put_batches(batched(table.rows()), source.name, JSON, total)
         if flags := reader.suggested_types():
             self._note(f"hint: values are put as strings; for numbers, use {flags}")
