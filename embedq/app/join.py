@@ -134,9 +134,13 @@ class Join:
                 raise error
 
     def _check_exit(self, queue: str) -> None:
-        """Raise UsageError if the exit of this process has halted the consumer of a busy queue."""
-        if (runner := self._holder.runner) is not None and runner.exit_refusals:
-            exit_refusals.check_halted(runner.exit_refusals, self._holder.backend, queue, "join()")
+        """Raise UsageError if the exit has halted a queue's consumer, and the others are idle."""
+        if (runner := self._holder.runner) is None or not runner.exit_refusals:
+            return
+        backend, specs = self._holder.backend, [pool.spec for pool in self._pools]
+        others: list[Target] = [(x.queue, x.group) for x in specs if x not in runner.exit_refusals]
+        if not others or backend.admin.wait_idle(others, 0, True).busy is None:
+            exit_refusals.check_halted(runner.exit_refusals, backend, queue, "join()")
 
     def _remaining(self, timeout: float | None) -> float | None:
         elapsed = _monotonic() - self._began if self._watches else 0

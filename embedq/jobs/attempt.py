@@ -147,6 +147,12 @@ def _record_stale_write(delivery: Delivery[Any]) -> None:
         invocation.has_stale_write = True
 
 
+def record_start_error(delivery: Delivery[Any], error: Exception) -> None:
+    """Keep the error that has prevented the start of a job, so that no hook can suppress it."""
+    if (invocation := _invocation_of(delivery)) is not None:
+        invocation.start_error = error
+
+
 def record_step_error(delivery: Delivery[Any], error: BaseException) -> None:
     """Keep the exception of a step that is retried, so that a sandbox can raise it."""
     if (invocation := _invocation_of(delivery)) is not None and invocation.step_error is None:

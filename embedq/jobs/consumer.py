@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.jobs.calls import JOB_TIMEOUT, call_timeout, parse_named_call
-from embedq.decisions import Retry
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.job import AnyJob
 from embedq.jobs.logs.sender import LogSender
@@ -74,10 +73,6 @@ class JobRouter:
         if route is None or route.retry is not retry:  # the queue can be declared again
             route = self._routes[job] = self._make_route(job, retry)
         return route
-
-    def retry_if_unknown(self, body: bytes) -> Retry | None:
-        """Return the `Retry` for a call of a job that this worker lacks, or else None."""
-        return dispatch.retry_if_unknown(self._jobs, body)
 
     def _import(self, name: str) -> AnyJob | None:
         """Load a job of another queue, as `using(queue=...)` sends it to a worker process."""

@@ -132,7 +132,7 @@ class JobContext:
             waits = Waits(
                 delivery,
                 self._used,
-                lambda text: self._redactor(delivery.lease.message.body)(text),  # noqa: PLW0108
+                self._redactor,
                 is_async=self.task is not None or getattr(self.job, "is_async", False),
                 is_strict=getattr(self.job, "strict_replay", False),
             )

@@ -17,7 +17,7 @@ from embedq.broker.redaction import safe_redactor
 from embedq.decisions import DeliveryOutcome, Reject, Retry
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
 from embedq.jobs.at_most_once import arecord_start, record_start
-from embedq.jobs.attempt import call_store, write_fenced
+from embedq.jobs.attempt import call_store, record_start_error, write_fenced
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.encoding.results import encode_mismatch
@@ -54,16 +54,20 @@ def run_job(  # noqa: C901  # a helper would add a call to every job
     run: int = 1,
 ) -> object:
     """Run the call in `body` on this thread."""
-    job, function, call = _find_job(jobs, body)
     try:
-        args, kwargs = job.codec.decode(call)
-    except (Exception, SystemExit) as error:
-        _reject_arguments(delivery, error)
+        job, function, call = _find_job(jobs, body)
+        try:
+            args, kwargs = job.codec.decode(call)
+        except (Exception, SystemExit) as error:
+            _reject_arguments(delivery, error)
+            raise
+        if job.takes_spark:
+            job.bind_spark(spark, args, kwargs)
+        if job.at_most_once and run == 1:  # a further run only restarts a replay
+            record_start(delivery)
+    except Exception as error:
+        record_start_error(delivery, error)
         raise
-    if job.takes_spark:
-        job.bind_spark(spark, args, kwargs)
-    if job.at_most_once and run == 1:  # a further run only restarts a replay
-        record_start(delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None
@@ -95,7 +99,7 @@ def run_job(  # noqa: C901  # a helper would add a call to every job
     return _disposition(job, delivery, redactor, value, started_ms, backend.monotonic() - started)
 
 
-async def arun_job(  # noqa: C901
+async def arun_job(  # noqa: C901, PLR0912
     jobs: Mapping[str, AnyJob],
     redactor: Redactor,
     body: bytes,
@@ -106,16 +110,21 @@ async def arun_job(  # noqa: C901
     """Async variant of `run_job`."""
     import asyncio  # noqa: PLC0415  # lazy import
 
-    job, function, call = _find_job(jobs, body)
+    try:
+        job, function, call = _find_job(jobs, body)
+        if job.is_async:
+            try:
+                args, kwargs = job.codec.decode(call)
+            except (Exception, SystemExit) as error:
+                await asyncio.to_thread(_reject_arguments, delivery, error)
+                raise
+            if job.at_most_once and run == 1:
+                await arecord_start(delivery)
+    except Exception as error:
+        record_start_error(delivery, error)
+        raise
     if not job.is_async:
         return await asyncio.to_thread(run_job, jobs, redactor, body, delivery)
-    try:
-        args, kwargs = job.codec.decode(call)
-    except (Exception, SystemExit) as error:
-        await asyncio.to_thread(_reject_arguments, delivery, error)
-        raise
-    if job.at_most_once and run == 1:
-        await arecord_start(delivery)
     backend = delivery.backend
     started_ms, started = backend.now_ms(), backend.monotonic()
     context, value = JobContext(delivery, job, redactor), None
@@ -180,16 +189,6 @@ def _find_job(jobs: Mapping[str, AnyJob], body: bytes) -> tuple[AnyJob, Callable
         # A producer may have repeated its declarations, as an application factory does.
         function = job.instances[(call.instance - 1) % len(job.instances)]
     return job, function, call
-
-
-def retry_if_unknown(jobs: Mapping[str, AnyJob], body: bytes) -> Retry | None:
-    """Return the `Retry` for a call of a job that this worker lacks, or else None."""
-    try:
-        with suppress(PermanentFailure):
-            _find_job(jobs, body)
-    except Retry as retry:
-        return retry
-    return None
 
 
 def _reject_arguments(delivery: Delivery[bytes], error: BaseException) -> None:

@@ -12,6 +12,7 @@ from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.features import Feature
 from embedq.broker.store_waits import StoreWaits
+from embedq.errors import StaleLease
 from embedq.jobs.context import CURRENT_JOB, ENCLOSING_JOB, HookContext, Redactor
 from embedq.jobs.encoding.results import NO_RESULT
 from embedq.jobs.job import AnyJob
@@ -86,6 +87,8 @@ class Enclosure:
         """Return the success of a job whose exception a hook has suppressed."""
         if delivery.settled:  # there was no exception: the job is suspended or cancelled
             return None
+        if delivery.cancelled.requested == "drain":  # it may have caused the exception
+            raise StaleLease(f"job {delivery.id} was interrupted by a shutdown")
         job, run_ms = self._job, max(0, delivery.backend.now_ms() - started_ms)
         return AckWithResult((job.name, NO_RESULT, started_ms, job.result_ttl_ms), run_ms * 1000)
 

@@ -43,12 +43,14 @@ from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
 if TYPE_CHECKING:
     import asyncio
 
+    from embedq.access import older_hosts
     from embedq.broker import redactor as redaction
     from embedq.broker.jobs import suspension, waiting
     from embedq.jobs import context as job_context, failures
     from embedq.jobs.encoding import results
     from embedq.workers import exit_refusals
 else:
+    older_hosts = lazy_module("embedq.access.older_hosts", globals())
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
     redaction = lazy_module("embedq.broker.redactor", globals())
@@ -433,12 +435,16 @@ class JobHandle(Serializable, Generic[R]):
 
     def _check_exit(self, record: JobRecord) -> None:
         """Raise UsageError if the job needs a consumer that the process's exit has halted."""
-        runner = self._broker.holder.runner
-        if runner is None or not runner.exit_refusals or record.state == "running":
+        if (runner := self._broker.holder.runner) is None or not runner.exit_refusals:
             return
-        has_children = any(w.kind == "gather" and w.finished is None for w in record.waits)
-        queue = None if has_children else record.queue
-        exit_refusals.check_halted(runner.exit_refusals, self._broker.backend, queue, "result()")
+        backend = self._broker.backend
+        while record.state == "suspended":
+            blockers = older_hosts.job_blockers(backend, record)
+            if blockers is None or blockers.child is None:
+                break
+            record = blockers.child
+        if record.state != "running":
+            exit_refusals.check_halted(runner.exit_refusals, backend, record.queue, "result()")
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"
@@ -451,7 +457,12 @@ class JobHandle(Serializable, Generic[R]):
         if record.result is None:
             raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
         codec = self._codec_for(record.name)
-        return cast("R", results.decode_result(codec, record.result, f"the result of {label}"))
+
+        def redact(text: str) -> str:
+            return display_redactor(self._broker).for_body(record.body)(text)
+
+        what = f"the result of {label}"
+        return cast("R", results.decode_result(codec, record.result, what, redact))
 
     @classmethod
     def _json_types(cls) -> dict[str, Any]:

@@ -40,18 +40,24 @@ def wrapped():
     try:
         return send()
     except RuntimeError as error:
-        raise embedq.Reject("cannot send") from error
+        raise OSError("cannot send") from error
 
 @broker.job(name="step", retry=once)
 def step():
+    return embedq.step("send", send)
+
+@broker.job(name="fallback", retry=once)
+def fallback(how: str):
     try:
-        return embedq.step.using(retry=once)("send", send)
-    except Exception:
-        return "compensated"
+        return embedq.step.using(retry=once)("send", send) if how == "step" else send()
+    except RuntimeError as error:
+        if how == "reject":
+            raise embedq.Reject("skipped") from error
+        return int("seven" if how == "error" else "7")
 
 @broker.job(name="parent")
-def parent():
-    return embedq.gather("children", [thread.call()])[0]
+def parent(child: str):
+    return embedq.gather("children", [globals()[child].call()])[0]
 
 @broker.job(name="at_most_once", at_most_once=True, concurrency=1)
 def at_most_once():
@@ -74,7 +80,7 @@ def report(wait):
 def in_exit_handler(work):
     atexit.register(work)
 
-def in_executor(work):
+def in_executor(work, daemon=True):
     def work_during_exit():
         while True:
             try:
@@ -84,7 +90,13 @@ def in_executor(work):
             time.sleep(0.01)
     global executor
     executor = ThreadPoolExecutor(1)
-    executor.submit(work_during_exit)
+    # The executor's thread inherits `daemon`, like one that a handler starts.
+    starter = threading.Thread(target=executor.submit, args=[work_during_exit], daemon=daemon)
+    starter.start()
+    starter.join()
+
+def in_non_daemon_executor(work):
+    in_executor(work, daemon=False)
 
 def in_thread(work):
     threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()
@@ -130,10 +142,52 @@ def work():
 
 @pytest.mark.slow
 def test_result_of_a_parent_raises_if_the_consumer_of_its_child_has_halted(path):
-    assert run_shop(path, "in_exit_handler(lambda: report(parent.enqueue().result))") == [
-        "UsageError"
-    ]
+    code = "in_exit_handler(lambda: report(parent.enqueue('thread').result))"
+    assert run_shop(path, code) == ["UsageError"]
     assert states(path, "thread") == {("queued", 0): 1}
+
+
+@pytest.mark.slow
+def test_waits_for_other_queues_finish(path):
+    code = """
+done = []
+
+@broker.job(name="slow", concurrency=1)
+def slow():
+    time.sleep(0.5)
+    done.append(True)
+    return 7
+
+def work():
+    report(thread.enqueue().result)
+    report(parent.enqueue("slow").result)
+    broker.jobs.enqueue_many([slow.call() for _ in range(6)])
+    report(broker.join)
+    print(len(done))
+in_exit_handler(work)
+"""
+    assert run_shop(path, code) == ["UsageError", "7", "UsageError", "7"]
+
+
+@pytest.mark.slow
+def test_job_that_handles_the_refusal_keeps_its_outcome(path):
+    code = """
+def work():
+    for how in ("reject", "error", "step", "serial"):
+        report(fallback.enqueue(how).result)
+in_exit_handler(work)
+"""
+    assert run_shop(path, code) == ["JobFailed", "JobFailed", "7", "7"]
+
+
+@pytest.mark.slow
+def test_put_into_a_bounded_queue_does_not_wait_for_a_halted_consumer(path):
+    code = """
+events = broker.queue("events", retry=once, max_length=2)
+events.consumer(lambda body: body != "a" or send())
+in_exit_handler(lambda: ([events.put(each) for each in "abcdef"], report(events.join)))
+"""
+    assert run_shop(path, code) == ["None"]
 
 
 @pytest.mark.slow
@@ -146,6 +200,8 @@ in_exit_handler(work)
 """
     assert run_shop(path, code) == ["UsageError"]
     assert states(path, "at_most_once") == {("failed", 1): 1, ("queued", 0): 2}
+    with Broker(path) as broker:
+        assert broker.jobs.list(state="failed")[0].error.type == "RuntimeError"
 
 
 @pytest.mark.slow
@@ -164,7 +220,7 @@ in_exit_handler(lambda: (events.put_many(list("abcdefg")), report(events.join)))
 def test_result_waits_for_another_process_that_consumes_the_queue(path):
     with Broker(path) as other:
         other.wait_until_served()
-        other.job(lambda: 7, name="thread")
+        other.job(lambda: 7, name="thread", concurrency=1)
         code = """
 def work():
     handles = broker.jobs.enqueue_many([thread.call() for _ in range(50)])
@@ -175,8 +231,9 @@ in_exit_handler(work)
 
 
 @pytest.mark.slow
-def test_consumer_continues_in_an_application_that_runs_in_a_non_daemon_thread(path):
-    code = "in_thread(lambda: [report(thread.enqueue().result) for _ in range(2)])"
+@pytest.mark.parametrize("phase", ["in_thread", "in_non_daemon_executor"])
+def test_consumer_continues_in_an_application_that_runs_in_a_non_daemon_thread(path, phase):
+    code = f"{phase}(lambda: [report(thread.enqueue().result) for _ in range(2)])"
     assert run_shop(path, code) == ["JobFailed"] * 2
 
 

@@ -1,10 +1,12 @@
 """A job succeeds if its result does not match its annotation, or a hook suppresses its error."""
 
+import asyncio
 import logging
+import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 import pytest
 
@@ -158,6 +160,8 @@ def returning(app, annotation, value, **options):
         (str, Point(1), {"x": 1}),
         (Point, Point("one"), {"x": "one"}),
         (Point, {"x": 1, "y": 2}, {"x": 1, "y": 2}),
+        (bytes, "abcd", "abcd"),
+        (str, b"ab", "YWI="),
         (Named, {"name": "a", "age": 2}, {"name": "a", "age": 2}),
     ],
 )
@@ -196,6 +200,20 @@ def test_warning_hides_secrets(embedq_sandbox, caplog):
     embedq_sandbox.run_until_idle()
     assert "***" in caplog.text
     assert "hunter2" not in caplog.text
+
+
+def test_error_of_a_mismatch_hides_secret_arguments(embedq_sandbox, caplog):
+    app, secret = Broker("app.db", redact_args=["password"]), "hunter2"
+
+    @app.job
+    def child(password: str) -> Literal["ok"]:
+        return password
+
+    parent = app.job(lambda: embedq.gather("children", [child.call(secret)]), name="parent")
+    for handle in (child.enqueue(secret), parent.enqueue()):
+        with pytest.raises((InvalidPayload, JobFailed), match="Invalid enum value") as raised:
+            handle.result()
+        assert secret not in str(raised.value) + caplog.text
 
 
 def test_redrive_of_the_parent_reads_the_result_by_the_corrected_annotation(app):
@@ -260,6 +278,30 @@ def test_hook_that_suppresses_errors_does_not_drop_the_call_of_an_unknown_job(ap
     assert handle.status().error.type.endswith("UnknownJob")
     app.job(lambda: 7, name="later", queue="shared")
     assert handle.result() == 7
+
+
+@pytest.mark.parametrize("function", [charge, async_charge])
+def test_hook_cannot_make_a_call_with_invalid_arguments_succeed(app, function):
+    app.around_handler(suppress_all)
+    app.job(function, name="charge")
+    with pytest.raises(JobFailed, match="InvalidPayload"):
+        app.jobs.named("charge").enqueue(7).result()
+
+
+def test_job_that_a_drain_cancels_is_released_although_a_hook_suppresses_that(path):
+    broker, has_started = Broker(path), threading.Event()
+    broker.around_handler(lambda: suppress(BaseException))
+
+    @broker.job
+    async def endless():
+        has_started.set()
+        await asyncio.Event().wait()
+
+    with broker:
+        handle = endless.enqueue()
+        assert has_started.wait(TIMEOUT_S)
+        broker.stop(grace=0)
+    assert handle.status().state == "queued"
 
 
 declared = declare_in_worker()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -137,7 +138,8 @@ def child_results(
                 job = calls[start + index].job
                 if index not in page.failed:
                     codec, what = decoders[id(job)]
-                    values.append(_child_value(codec, data, what, mismatches))
+                    redact = partial(waits.redact_for, calls[start + index].body)
+                    values.append(_child_value(codec, data, what, redact, mismatches))
                     continue
                 error = _child_error(waits, wait, job.name, page.failed[index], data)
                 if not return_exceptions:
@@ -152,11 +154,15 @@ def child_results(
 
 
 def _child_value(
-    codec: ValueCodec, data: bytes, what: str, mismatches: list[InvalidPayload]
+    codec: ValueCodec,
+    data: bytes,
+    what: str,
+    redact: Callable[[str], str],
+    mismatches: list[InvalidPayload],
 ) -> object:
     """Return a child's result, or the error of one that never matched its return annotation."""
     try:
-        return decode_result(codec, data, what)
+        return decode_result(codec, data, what, redact)
     except InvalidPayload as error:
         if not is_mismatch(data):  # the annotation has changed, so a replay must not continue
             raise

@@ -36,7 +36,6 @@ from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError, StepErrorState
 from embedq.support.humanize import truncate
 from embedq.support.printable import escape_controls
-from embedq.workers.exit_refusals import is_exit_refusal
 from embedq.workers.outcomes import PermanentFailure, check_delay, describe_error, reported_error
 
 _log = logging.getLogger("embedq.jobs")
@@ -328,8 +327,6 @@ class StepCall:
         earlier, number, now = self._retrying, self._error_number(), journal.now_ms()
         if self._policy is None:
             return StepError(self._name, number, "caught", b"")
-        if is_exit_refusal(error) and not delivery.lease.has_start_marker:
-            waits.refuse(error)  # the runner then releases the job, which must not compensate
         # A shutdown or timeout may have caused the error. A suspension would repeat an outer step.
         if self._running.outer:
             check_running(delivery)
