@@ -62,7 +62,7 @@ def test_application_and_documented_tests_pass_under_xdist(tmp_path):
     (tmp_path / "shop.py").write_text(APPLICATION)
     (tmp_path / "test_shop.py").write_text(TESTS)
     output = run_pytest(tmp_path, "-p", "xdist", "-n2", "-o", "usefixtures=embedq_sandbox")
-    assert "\n11 passed in" in output
+    assert "\n12 passed in" in output
     assert not (tmp_path / "var").exists()
 
 
