@@ -148,7 +148,7 @@ def _record_stale_write(delivery: Delivery[Any]) -> None:
 
 
 def record_start_error(delivery: Delivery[Any], error: Exception) -> None:
-    """Keep the error that has prevented the start of a job, so that no hook can suppress it."""
+    """Keep the reason why a call cannot start, so that no hook can suppress it."""
     if (invocation := _invocation_of(delivery)) is not None:
         invocation.start_error = error
 

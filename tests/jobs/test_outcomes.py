@@ -216,6 +216,17 @@ def test_error_of_a_mismatch_hides_secret_arguments(embedq_sandbox, caplog):
         assert secret not in str(raised.value) + caplog.text
 
 
+def test_error_that_gather_returns_hides_the_patterns_of_the_broker(embedq_sandbox):
+    app = Broker("app.db", redact=[r"sk_\w+"])
+    child = returning(app, Literal["ok"], "sk_live1")
+
+    @app.job
+    def parent():
+        return str(embedq.gather("children", [child.call()], return_exceptions=True)[0])
+
+    assert "Invalid enum value '[hidden]'" in parent.enqueue().result()
+
+
 def test_redrive_of_the_parent_reads_the_result_by_the_corrected_annotation(app):
     runs = []
 
