@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from embedq.app.backend import BackendHolder
 from embedq.broker.backend import Backend
@@ -16,13 +16,7 @@ from embedq.broker.idle import IdleState, Target
 from embedq.broker.join import ajoin, join
 from embedq.clock import SystemClock
 from embedq.errors import UsageError
-from embedq.support.lazy_modules import lazy_module
 from embedq.workers.worker_context import CURRENT_WORKER
-
-if TYPE_CHECKING:
-    from embedq.workers import exit_refusals
-else:
-    exit_refusals = lazy_module("embedq.workers.exit_refusals", globals())
 
 _log = logging.getLogger("embedq")
 
@@ -82,9 +76,9 @@ class Join:
     def _wait_for_queues(self, backend: Backend, timeout: float | None) -> IdleState:
         while timeout is None:
             with suppress(TimeoutError):
-                return join(backend, self._targets, WARN_AFTER_S, check=self._check_exit)
+                return join(backend, self._targets, WARN_AFTER_S)
             self._check_consumers(backend)
-        return join(backend, self._targets, timeout, check=self._check_exit)
+        return join(backend, self._targets, timeout)
 
     async def await_idle(self, timeout: float | None) -> None:
         """Async version of `wait`."""
@@ -117,9 +111,9 @@ class Join:
 
         while timeout is None:
             with suppress(TimeoutError):
-                return await ajoin(backend, self._targets, WARN_AFTER_S, check=self._check_exit)
+                return await ajoin(backend, self._targets, WARN_AFTER_S)
             await asyncio.to_thread(self._check_consumers, backend)
-        return await ajoin(backend, self._targets, timeout, check=self._check_exit)
+        return await ajoin(backend, self._targets, timeout)
 
     def _check_consumers(self, backend: Backend) -> None:
         """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
@@ -132,15 +126,6 @@ class Join:
             is_disabled = any(x.is_disabled and x in self._pools for x in runner.process_pools)
             if is_disabled and (error := find_failure(runner, backend)):
                 raise error
-
-    def _check_exit(self, queue: str) -> None:
-        """Raise UsageError if the exit has halted a queue's consumer, and the others are idle."""
-        if (runner := self._holder.runner) is None or not runner.exit_refusals:
-            return
-        backend, specs = self._holder.backend, [pool.spec for pool in self._pools]
-        others: list[Target] = [(x.queue, x.group) for x in specs if x not in runner.exit_refusals]
-        if not others or backend.admin.wait_idle(others, 0, True).busy is None:
-            exit_refusals.check_halted(runner.exit_refusals, backend, queue, "join()")
 
     def _remaining(self, timeout: float | None) -> float | None:
         elapsed = _monotonic() - self._began if self._watches else 0

@@ -78,8 +78,6 @@ class ProcessReporter(ServiceFactory):
         pools: dict[object, list[ThreadPool | TaskPool | ProcessPool]] = {}
         for pool in list(self._manager.pools):
             spec = pool.spec
-            if spec in self._manager.exit_refusals:  # no process may wait for this consumer
-                continue
             pools.setdefault((spec.queue, spec.group, spec.name, spec.ordinal), []).append(pool)
         return ProcessInfo(
             pid=os.getpid(),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from embedq.broker.backend import Backend
@@ -22,7 +22,6 @@ def join(
     timeout: float | None = None,
     *,
     retries: bool = True,
-    check: Callable[[str], object] = bool,
 ) -> IdleState:
     """Block until the targets have no running, ready, rate-limited or retrying messages.
 
@@ -36,13 +35,12 @@ def join(
             are none, every stored message counts. The default is all groups of all queues.
         timeout: Seconds of real time to wait; None waits indefinitely.
         retries: Whether to wait for retries and rate-limited messages that are not due yet.
-        check: Called with the name of a busy queue before each further request. It can raise.
 
     Raises:
         TimeoutError: Work remains after `timeout` seconds.
         InvalidOption: The host is too old to support this call.
     """
-    deadline = _Deadline(timeout, check)
+    deadline = _Deadline(timeout)
     names = None if targets is None else list(targets)
     while True:
         state = backend.admin.wait_idle(names, deadline.request_timeout(), retries)
@@ -56,10 +54,9 @@ async def ajoin(
     timeout: float | None = None,
     *,
     retries: bool = True,
-    check: Callable[[str], object] = bool,
 ) -> IdleState:
     """Async variant of `join`."""
-    deadline = _Deadline(timeout, check)
+    deadline = _Deadline(timeout)
     names = None if targets is None else list(targets)
     while True:
         state: IdleState = await backend.acall(
@@ -70,8 +67,7 @@ async def ajoin(
 
 
 class _Deadline:
-    def __init__(self, timeout: float | None, check: Callable[[str], object]) -> None:
-        self._check = check
+    def __init__(self, timeout: float | None) -> None:
         self._timeout = math.inf if timeout is None else timeout
         self._at = SystemClock.monotonic() + self._timeout
 
@@ -82,11 +78,8 @@ class _Deadline:
         for seq, task in state.waiting_runs.items():
             text = "join() ignores job %s, which has an open wait; task %s keeps it in memory"
             logging.getLogger("embedq").warning(text, backend.ids.encode(seq), task)
-        if (busy := state.busy) is None:
-            return True
-        if self.request_timeout():
-            self._check(busy.queue)
-            return False
+        if (busy := state.busy) is None or self.request_timeout():
+            return busy is None
         group = "" if busy.group is None else f"group {busy.group!r} of "
         advice = "" if busy.running else f", or check that a consumer is running on {backend.path}"
         raise TimeoutError(

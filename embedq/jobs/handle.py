@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable
@@ -43,21 +42,17 @@ from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.access import older_hosts
     from embedq.broker import redactor as redaction
     from embedq.broker.jobs import suspension, waiting
     from embedq.jobs import context as job_context, failures
     from embedq.jobs.encoding import results
-    from embedq.workers import exit_refusals
 else:
-    older_hosts = lazy_module("embedq.access.older_hosts", globals())
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
     redaction = lazy_module("embedq.broker.redactor", globals())
     job_context = lazy_module("embedq.jobs.context", globals())
     failures = lazy_module("embedq.jobs.failures", globals())
     results = lazy_module("embedq.jobs.encoding.results", globals())
-    exit_refusals = lazy_module("embedq.workers.exit_refusals", globals())
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
@@ -75,8 +70,6 @@ _RELAY_POLL_S: Final = 0.01
 _OUTBOX_POLL_S: Final = 1.0
 #: How often a wait checks whether anything can complete its job.
 WARN_AFTER_S: Final = 10.0
-#: After the main thread has ended: how often a wait checks whether the job's consumer has halted.
-_EXIT_POLL_S: Final = 1.0
 
 
 @explain_attributes
@@ -168,8 +161,7 @@ class JobHandle(Serializable, Generic[R]):
             JobCancelled: The job was cancelled.
             InvalidPayload: The job has succeeded, but its result does not match the annotation.
             TimeoutError: The job has not finished. It is not cancelled.
-            UsageError: The call would block the event loop that runs the job, or the exit of this
-                process has halted the job's consumer.
+            UsageError: The call would block the event loop that runs the job.
         """
         runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
         if CURRENT_JOB.get() is not None and timeout != 0:
@@ -429,22 +421,7 @@ class JobHandle(Serializable, Generic[R]):
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")
             )
-        self._check_exit(record)
-        interval = WARN_AFTER_S if threading.main_thread().is_alive() else _EXIT_POLL_S
-        return min(seconds, waiting.WAIT_MAX_S, interval)
-
-    def _check_exit(self, record: JobRecord) -> None:
-        """Raise UsageError if the job needs a consumer that the process's exit has halted."""
-        if (runner := self._broker.holder.runner) is None or not runner.exit_refusals:
-            return
-        backend = self._broker.backend
-        while record.state == "suspended":
-            blockers = older_hosts.job_blockers(backend, record)
-            if blockers is None or blockers.child is None:
-                break
-            record = blockers.child
-        if record.state != "running":
-            exit_refusals.check_halted(runner.exit_refusals, backend, record.queue, "result()")
+        return min(seconds, waiting.WAIT_MAX_S, WARN_AFTER_S)
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"
