@@ -116,6 +116,7 @@ def open_store(
             previous = previous._replace(pid=None, same_boot=None)
         owner.protect_wal()
         schema.migrate(connection, version)
+        _delete_statistics(connection)
         store = SqliteStore(connection, files, owner, previous, clock, limits)
         # With synchronous=NORMAL, a power loss could otherwise undo the new epoch or the schema.
         connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
@@ -127,6 +128,23 @@ def open_store(
         if isinstance(error, ERRORS):
             raise translate_error(error, str(files.path)) from error
         raise
+
+
+def _delete_statistics(connection: sqlite3.Connection) -> None:
+    """Delete what another program's ANALYZE has recorded about embedq's tables.
+
+    The statistics of a nearly empty queue make SQLite scan whole tables once it has a backlog.
+    """
+    tables = schema.definitions(connection).keys() & {"sqlite_stat1", "sqlite_stat4"}
+    if not tables:
+        return
+    own_tables = sql.placeholders(len(schema.TABLES))
+    for table in sorted(tables):
+        connection.execute(f"DELETE FROM {table} WHERE tbl IN ({own_tables})", schema.TABLES)
+    # This connection has already loaded the statistics. RESET discards them, but SQLite 3.34
+    # ignores it. There, ANALYZE of the schema table reloads all but the numbers of rows.
+    connection.execute("ANALYZE sqlite_master")
+    connection.execute("PRAGMA writable_schema=RESET")
 
 
 class SqliteStore(SqlStore):
