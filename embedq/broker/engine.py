@@ -415,6 +415,7 @@ class Engine:
         auto_renew: LivenessCheck | bool = False,
         prefetch: ProgressSource | None = None,
         tails: Sequence[KeyTail] | None = None,
+        limit_bytes: bool = False,
     ) -> ClaimResult:
         """Settle deliveries and claim the next messages in one commit.
 
@@ -433,6 +434,7 @@ class Engine:
             prefetch: The progress record of a consumer that starts the messages later. The claim
                 then never waits, and is empty if the queue does not allow prefetching now.
             tails: Claim only the successors of these leases. Requires a timeout of 0.
+            limit_bytes: Claim fewer messages if they are large; see `embedq.broker.large_bodies`.
 
         Returns:
             The new leases, and the leases in `pairs` that were stale.
@@ -441,6 +443,7 @@ class Engine:
             GroupNotFound: The group was removed.
         """
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
+        request.limit_bytes = limit_bytes
         request.prefetch = prefetch
         if tails:
             request.task_type = _successor_claim(tails)
@@ -463,11 +466,13 @@ class Engine:
         auto_renew: LivenessCheck | bool = False,
         prefetch: ProgressSource | None = None,
         tails: Sequence[KeyTail] | None = None,
+        limit_bytes: bool = False,
     ) -> ClaimResult:
         """Async variant of `settle_and_claim`. Cancellation releases any claimed messages."""
         from embedq.broker import aio  # noqa: PLC0415  # loads asyncio
 
         request = ClaimRequest(self, group, pairs, limit, lease_s, session)
+        request.limit_bytes = limit_bytes
         request.prefetch = prefetch
         if tails:
             request.task_type = _successor_claim(tails)

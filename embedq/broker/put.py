@@ -14,9 +14,10 @@ from functools import partial
 from itertools import repeat
 
 from embedq.broker import debounce
-from embedq.broker.claim import LARGE_BODY_BYTES, abandon_wait, wait_until
+from embedq.broker.claim import abandon_wait, wait_until
 from embedq.broker.core import Core
 from embedq.broker.encoding import row_from_draft
+from embedq.broker.large_bodies import LARGE_BODY_BYTES, adjust_claim_limit, count_fitting
 from embedq.broker.purge import DropOldestTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import ClaimOptions, GroupState, Lease, QueueState, Waiter
@@ -64,6 +65,8 @@ class Handoff:
                 break
             limit, session = waiter.claim_options.limit, waiter.claim_options.session
             assigned = positions[done : done + limit]
+            if waiter.claim_options.limit_bytes and self.group.queue.has_large_bodies:
+                assigned = assigned[: count_fitting(map(put.body_size, assigned))]
             self._assignments.append((waiter, assigned))  # before removal, for `undo`
             waiters.remove(waiter)
             if starts and starts[-1].session == session:
@@ -99,6 +102,8 @@ class Handoff:
                 continue
             if max([len(lease.message.body) for lease in leases]) > LARGE_BODY_BYTES:
                 group.queue.has_large_bodies = True
+            if group.queue.has_large_bodies:
+                adjust_claim_limit(group, leases)
             # Recovery from an interruption keeps every registered lease, so the waiter must have
             # the leases before they are registered.
             waiter.handoff = leases

@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from zlib import crc32
 
 from embedq.broker.acks import AckTask
-from embedq.broker.claim import LARGE_BODY_BYTES, ClaimTask, abandon_claim, deliverable_leases
+from embedq.broker.claim import ClaimTask, abandon_claim, deliverable_leases
 from embedq.broker.core import Core
+from embedq.broker.large_bodies import LARGE_BODY_BYTES
 from embedq.broker.state import GroupState, Lease
 from embedq.storage.ops import Ack as AckOp, Op, Start
 
@@ -55,6 +56,7 @@ class ClaimOneTask(ClaimTask):
         self.size = 64
         self.gate = self.error = self.done = self._start = self._withhold = None
         self.leases = []
+        self.limit_bytes = False
         self._engine = engine
         self._group = group
 
@@ -73,8 +75,8 @@ class ClaimOneTask(ClaimTask):
         if seq is None:
             return ()
         counter = engine.next_counter(1)
-        self._start = start = Start(group.id, now, engine.session, counter, [seq], [])
-        start.reads = not queue.has_large_bodies
+        self._start = start = Start(group.id, now, engine.session, counter, [seq], [], reads=True)
+        start.max_body = LARGE_BODY_BYTES if queue.has_large_bodies else None
         deadline = engine.monotonic() + queue.policy.lease_ms / 1000
         lease = Lease(group, seq, 1, counter, deadline, engine.session)
         self.leases = [lease]  # set first, so that an interrupted caller can release it

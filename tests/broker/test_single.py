@@ -5,8 +5,8 @@ import sqlite3
 
 import pytest
 
-from embedq.broker.claim import LARGE_BODY_BYTES
 from embedq.broker.dispositions import ACK, RELEASED, Nack
+from embedq.broker.large_bodies import LARGE_BODY_BYTES
 from embedq.broker.single import AckOneTask, ClaimOneTask, claim_one
 from embedq.clock import VirtualClock
 from embedq.errors import GroupNotFound, StoreBusy

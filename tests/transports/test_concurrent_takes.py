@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from embedq import Broker
-from embedq.broker.claim import LARGE_BODY_BYTES
+from embedq.broker.large_bodies import LARGE_BODY_BYTES
 from embedq.net.dispatch import Dispatcher
 from embedq_transports.mmqp.requests import Poll, encode_request
 from tests.conformance.transport_suite import dial
@@ -18,7 +18,7 @@ from tests.polling import async_wait_until, wait_until
 from tests.transports.zbus.clients import Ws
 
 QUEUE = "scans/1"
-#: More than two claims of a queue that has had large bodies.
+#: More than two claims of a queue that has large bodies.
 BODIES = [b"scan %d" % number for number in range(10)]
 
 
@@ -130,8 +130,9 @@ def probe(monkeypatch):
 
 
 @pytest.fixture
-def client(location):
-    """A client broker, whose claims the host limits because the queue has had a large body."""
+def client(location, monkeypatch):
+    """A client broker, whose claims the host limits as if the queue still had large bodies."""
+    monkeypatch.setattr("embedq.broker.large_bodies.UNLIMITED_CLAIM", 4)
     with Broker(location, durability="normal"), Broker(location, role="client") as client:
         client.queue(QUEUE).put(bytes(LARGE_BODY_BYTES + 1))
         client.queue(QUEUE).get().ack()

@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import click
 
@@ -24,7 +24,7 @@ from embedq.platform.shell import is_terminal, quote
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend, GroupHandle, QueueHandle
     from embedq.broker.engine import Engine
-    from embedq.broker.state import Lease
+    from embedq.broker.state import GroupState, Lease
 
 #: Messages printed and then acked in one commit.
 _BATCH_SIZE: Final = 100
@@ -233,11 +233,7 @@ def _consume_ready(backend: Backend, request: _Request, limit: int, timeout: flo
     from embedq.broker.dispositions import ACK, RELEASED  # noqa: PLC0415
 
     while taken < limit:
-        # Claim large bodies one at a time. For a client, the host applies this limit.
-        batch_size = 1 if getattr(queue, "has_large_bodies", False) else _BATCH_SIZE
-        leases = backend.wait_claim(
-            group, min(batch_size, limit - taken), 0.0 if taken else timeout
-        )
+        leases = _claim(backend, group, min(_BATCH_SIZE, limit - taken), 0.0 if taken else timeout)
         if not leases:
             break
         held += leases
@@ -250,6 +246,14 @@ def _consume_ready(backend: Backend, request: _Request, limit: int, timeout: flo
         taken += len(leases)
     backend.settle([(lease, RELEASED) for lease in held])
     return taken
+
+
+def _claim(backend: Backend, group: GroupHandle, limit: int, timeout: float) -> list[Lease]:
+    """Claim messages, but fewer if they are large. For a client, the host applies that limit."""
+    if not database.is_local(backend):
+        return backend.wait_claim(group, limit, timeout)
+    state = cast("GroupState", group)
+    return backend.settle_and_claim(state, (), limit, timeout=timeout, limit_bytes=True).leases
 
 
 def _print(backend: Backend, request: _Request, lease: Lease) -> None:

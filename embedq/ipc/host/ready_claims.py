@@ -67,6 +67,7 @@ class ReadyClaim:
         lease_s = None if request.lease_ms is None else request.lease_ms / 1000
         self.claim = ClaimRequest(engine, self.group, pairs, limit, lease_s, session.id)
         self.claim.liveness_check = session.is_alive if request.keep else None
+        self.claim.limit_bytes = True
         return self.claim.next_task()
 
 

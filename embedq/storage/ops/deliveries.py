@@ -101,7 +101,8 @@ class Start(Op, msgspec.Struct, eq=False):
     of seqs. Duplicates get no delivery and no counter.
 
     Result: if `reads` is set, the store may return the `messages`. If that field is None, the
-    caller reads them with `Store.messages`.
+    caller reads them with `Store.messages`. It stays None if a body exceeds `max_body`, and the
+    commit does not read such a body.
     """
 
     group: int
@@ -113,6 +114,7 @@ class Start(Op, msgspec.Struct, eq=False):
     reads: bool = False
     put: PutPlain | PutRows | None = None
     messages: list[Stored] | None = None
+    max_body: int | None = None
 
     def fresh_seqs(self) -> list[int]:
         """Return `fresh` as seqs. The store calls this after applying `put`."""
@@ -137,7 +139,8 @@ class Start(Op, msgspec.Struct, eq=False):
         if self.reads:
             # Reading here loads the pages into the writer's cache, where the ack will need them.
             seqs = [*fresh, *[again.seq for again in self.again]] if self.again else fresh
-            tx.receive(queries.select_messages(tx.connection, seqs), self._set_messages)
+            cursors = queries.select_messages(tx.connection, seqs, self.max_body)
+            tx.receive(cursors, self._set_messages)
 
     def _start_again(self, tx: Transaction, counter: int) -> None:
         closing = tx.closing_of(self.group)
@@ -172,11 +175,15 @@ class Start(Op, msgspec.Struct, eq=False):
         tx.execute(DELETE_ATTEMPTS, values)
 
     def _set_messages(self, cursors: Iterable[Cursor]) -> None:
-        self.messages = queries.fetch_messages(cursors)
+        messages = queries.fetch_messages(cursors)
+        is_complete = self.max_body is None or len(messages) == len(self.fresh) + len(self.again)
+        self.messages = messages if is_complete else None
 
     def execute_alone(self, tx: Transaction) -> int:
         """Open a single first delivery and read its message."""
         if len(self.fresh) != 1 or self.again or self.put is not None or not self.reads:
+            return 0
+        if self.max_body is not None:
             return 0
         execute, seq = tx.execute, self.fresh[0]
         tx.unused_sessions.discard(self.session)

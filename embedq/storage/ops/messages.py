@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -39,6 +39,10 @@ class PutPlain(Op, msgspec.Struct, eq=False):
     items: list[int | bytes]
     count: int
     first: int = 0
+
+    def body_size(self, position: int) -> int:
+        """Return the size of the body at an index of the put."""
+        return len(cast("bytes", self.items[2 * position + 1]))
 
     def execute(self, tx: Transaction) -> None:
         """Insert plain messages with multi-row statements."""
@@ -105,6 +109,10 @@ class PutRows(Op, msgspec.Struct, eq=False):
     streamed: set[int] = set()
     #: The seqs that `count_held` has found.
     holders: Sequence[int] = ()
+
+    def body_size(self, position: int) -> int:
+        """Return the size of the body at an index of the put."""
+        return len(self.rows[position].body)
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.stored, self.replaced = [], [], {}

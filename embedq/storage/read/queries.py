@@ -224,13 +224,25 @@ def messages(connection: Connection, seqs: Sequence[int]) -> list[Stored]:
     return fetch_messages(select_messages(connection, list(seqs)))
 
 
-def select_messages(connection: Connection, seqs: list[int]) -> Iterator[Cursor]:
-    """Run the queries for some messages, each when its cursor is requested."""
+def select_messages(
+    connection: Connection, seqs: list[int], max_body: int | None = None
+) -> Iterator[Cursor]:
+    """Run the queries for some messages, each when its cursor is requested.
+
+    They omit the messages whose bodies exceed `max_body`.
+    """
+    condition = "" if max_body is None else f" AND length(body)<={max_body:d}"
     if sql.is_run(seqs):
-        yield connection.execute(sql.SELECT_MESSAGES_BETWEEN, (seqs[0], seqs[-1]))
+        yield connection.execute(sql.SELECT_MESSAGES_BETWEEN + condition, (seqs[0], seqs[-1]))
     else:
         for size, part in sql.in_chunks(seqs):
-            yield connection.execute(sql.select_messages(size), part)
+            yield connection.execute(sql.select_messages(size) + condition, part)
+
+
+def body_sizes(connection: Connection, seqs: list[int]) -> dict[int, int]:
+    """Return the sizes of some messages' bodies by seq, without reading the bodies."""
+    query = f"SELECT seq,coalesce(length(body),0) FROM msg WHERE {among('seq')}"
+    return dict(connection.execute(query, (str(seqs),)).fetchall())
 
 
 def fetch_messages(cursors: Iterable[Cursor]) -> list[Stored]:

@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from embedq.broker.claim import LARGE_BODY_BYTES
+from embedq.broker.large_bodies import LARGE_BODY_BYTES
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.retries import CrashTask
 from embedq.errors import StoreBusy, StoreFull
