@@ -1,9 +1,9 @@
-"""Requests that settle deliveries and claim ready messages, committed on the server thread.
+"""Requests that claim ready messages, committed on the server thread.
 
 A consumer that does not prefetch settles its previous messages with each claim. While messages are
-ready, these requests are committed like puts, without a coroutine for each. A request that gets no
-message in this way, for any reason, continues as an ordinary claim, which waits or reports the
-error.
+ready, these requests and those of `get` are committed like puts, without a coroutine for each. A
+request that gets no message in this way, for any reason, continues as an ordinary claim, which
+waits or reports the error.
 """
 
 from __future__ import annotations
@@ -89,7 +89,8 @@ class ReadyClaims:
         """Include a request in the next commit."""
         self.pending.append(ReadyClaim(session, group, request))
         session.committing.add(request.n)
-        self._awaited.discard(request.endings[0].counter)
+        if request.endings:
+            self._awaited.discard(request.endings[0].counter)
 
     def linger_s(self) -> float:
         """Return how long the pending claims should wait for more requests.
@@ -173,6 +174,7 @@ class ReadyClaims:
             self._claim_alone(session, request, stale)
             return
         session.waiters.pop(n, None)
-        if request.wait_ms != 0:  # a pool combines its requests itself, and these do not wait
+        # A pool combines its requests itself, and these do not wait. A `get` settles nothing.
+        if request.wait_ms != 0 and request.endings:
             self._awaited.add(wire_leases[0].counter)
         self._respond(session, protocol.SettleAndClaimResult(n, wire_leases, stale), size)

@@ -1,4 +1,4 @@
-"""Puts and settlements that use the socket on the calling thread."""
+"""Puts, claims and settlements that use the socket on the calling thread."""
 
 import select
 import threading
@@ -12,6 +12,7 @@ from embedq.broker.dispositions import ACK, RELEASED
 from embedq.errors import NoHost, StoreClosed, UsageError
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.dealer import DealerSocket
+from embedq.ipc.host.requests import RequestHandler
 from embedq.message import Draft
 from tests.ipc.client.test_engine import Client
 from tests.polling import wait_until
@@ -75,6 +76,42 @@ def test_uncontended_requests_bypass_the_connection_thread(client, monkeypatch):
         assert engine.settle([(lease, ACK)]) == []
     assert stored_bodies(client) == [b"y", b"z"] * 20
     assert len(dispatched) < 20
+
+
+@pytest.mark.slow
+@socket_only
+def test_get_of_a_ready_message_needs_no_thread_or_task(client, monkeypatch):
+    engine, dispatched, dispatch = client.engine, [], Connection._dispatch
+    engine.put_many(client.queue, [b"x"] * 41)
+    engine.wait_claim(client.group)
+    wait_until_idle(client)
+    monkeypatch.setattr(Connection, "_dispatch", lambda *a: (dispatched.append(a), dispatch(*a)))
+    monkeypatch.setattr(RequestHandler, "_claim_alone", None)
+    for timeout in [0, None] * 20:
+        assert len(engine.wait_claim(client.group, 1, timeout)) == 1
+    assert len(dispatched) < 20
+
+
+@pytest.mark.parametrize("settles", [False, True])
+@socket_only
+def test_claim_that_is_interrupted_after_its_send_runs_once(client, monkeypatch, settles):
+    def interrupt(dealer):
+        wait_until(dealer.is_ready)  # the host has responded, so it would run a copy again
+        raise KeyboardInterrupt
+
+    engine = client.engine
+    engine.put_many(client.queue, [b"x"] * 200)
+    held = engine.wait_claim(client.group)
+    inject(monkeypatch, "send", interrupt)
+    with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        for _ in range(100):
+            pairs = [(lease, ACK) for lease in held]
+            wait_until_idle(client)
+            held = engine.settle_and_claim(client.group, pairs if settles else ()).leases
+    wait_until(lambda: not engine._connection._requests)
+    rest = engine.wait_claim(client.group, 200)
+    assert {lease.attempt for lease in rest} == {1}
+    assert client.host.group.leases.keys() == client.group.leases.keys()
 
 
 def test_response_for_another_thread_is_forwarded(client, pool):
@@ -189,6 +226,24 @@ def test_put_interrupted_at_any_point_is_stored_at_most_once(client):
 
 
 @pytest.mark.slow
+def test_get_interrupted_at_any_point_leaves_no_message_leased(client, monkeypatch):
+    monkeypatch.setattr("embedq.ipc.client.connection._RECONNECT_INTERVAL_S", 0)
+    engine, host = client.engine, client.host
+    engine.put_many(client.queue, [b"x"] * 3)
+    for interruption in interruptions():
+        wait_until_idle(client)
+        was_interrupted = interruption.during(partial(engine.wait_claim, client.group))
+        wait_until(lambda: not engine._connection._requests)
+        engine.settle([(lease, RELEASED) for lease in list(client.group.leases.values())])
+        leases = engine.wait_claim(client.group, 3, 0)
+        assert [(each.seq, each.attempt) for each in leases] == [(1, 1), (2, 1), (3, 1)]
+        engine.settle([(lease, RELEASED) for lease in leases])
+        assert not host.group.leases, interruption.where
+        if not was_interrupted and interruption.number > 200:
+            break
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("responds_first", [False, True])
 @pytest.mark.parametrize("call", ["put", "ack", "get_many"])
 def test_interruption_at_any_point_gives_a_waiting_consumer_one_message(
@@ -236,7 +291,6 @@ def test_interruption_at_any_point_gives_a_waiting_consumer_one_message(
     monkeypatch.setattr(connection, "_on_welcome", before_resend)
     for _ in range(10):  # the points depend on the timing, so one pass may miss the read
         assert sum(1 for _ in takewhile(interrupt, interruptions())) > 30
-        # A claim never borrows the socket, and no call borrows a link.
-        if reconnects or call == "get_many" or host.route == "database":
+        if reconnects or host.route == "database":  # no call borrows a link
             return
     pytest.fail("no interruption caused a reconnect")
