@@ -111,8 +111,15 @@ class Prefetcher:
         """Undo `watch`."""
         self._buffers.discard(buffer)
 
+    def _open_tracker(self) -> None:
+        """Open the tracker, and retry with a backoff after an error such as a full disk."""
+        delay_s = MIN_BACKOFF_S
+        while not self._closed and not self.tracker.open():
+            self._wakeup.wait(delay_s)
+            delay_s = min(2 * delay_s, MAX_BACKOFF_S)
+
     def _run(self) -> None:
-        self.tracker.open()  # It blocks, so it must not run on a consumer's event loop.
+        self._open_tracker()  # It blocks, so it must not run on a consumer's event loop.
         while not self._closed:
             if not self._buffers:
                 self._wakeup.wait()

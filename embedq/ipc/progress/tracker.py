@@ -53,21 +53,30 @@ class HostTracker(MemoryProgress):
         self._slots: dict[Lease, int] = {}
         self._free: list[int] = []
         self._lock = new_lock()
+        self._has_warned = False
 
-    def open(self) -> None:
-        """Create the table and session. Blocks for a commit. After a failure, no slot is free."""
+    def open(self) -> bool:
+        """Create the table and session. Blocks for a commit.
+
+        Returns False after a failure that may be temporary. No slot is free until a call succeeds.
+        """
         engine = self._engine
         if self.claim_options:
-            return
+            return True
         try:
             session = engine.session if engine.path == ":memory:" else self._open_session()
         except StoreClosed:
-            return
+            return True
         except (OSError, EmbedqError) as error:
-            _log.warning("consumers will not prefetch: cannot create a progress table: %s", error)
-            return
+            if not self._has_warned:
+                self._has_warned = True
+                _log.warning(
+                    "consumers will not prefetch until a progress table can be created: %s", error
+                )
+            return False
         self.claim_options = {"session": session, "prefetch": self}
         self._free = list(range(SLOTS))
+        return True
 
     def _open_session(self) -> int:
         engine, token = self._engine, HOST_TOKEN_PREFIX + os.urandom(8)
@@ -191,11 +200,15 @@ class ClientTracker:
         """Whether the most recent host cannot read a progress table of this client."""
         return self._backend.progress_table is None
 
-    def open(self) -> None:
-        """Sync the table. Without it, every delivery counts as started after a power loss."""
+    def open(self) -> bool:
+        """Sync the table. Without it, every delivery counts as started after a power loss.
+
+        Returns True, because a client can prefetch even if the sync fails.
+        """
         if (table := self._backend.progress_table) is not None:
             with suppress(OSError, ValueError):  # ValueError: the backend has closed the table
                 table.sync()
+        return True
 
     def options_for(self, permits: int) -> dict[str, Any]:
         """Return the extra arguments for a claim that prefetches."""
