@@ -58,3 +58,11 @@ def test_host_prefetches_after_it_could_not_create_a_progress_table(
         wait_until(lambda: failing.call_count >= 3, description="repeated attempts")
     wait_until(lambda: commits_per_message(env) < 0.25, description="prefetching")
     assert sum("simulated" in message for message in caplog.messages) == 1
+
+
+def test_client_prefetches_after_it_could_not_open_the_recall_counters(env):
+    error = OSError(errno.EMFILE, "simulated")
+    with patch("embedq.ipc.progress.shared_recalls.open_descriptor", side_effect=error):
+        env.consume(handler)
+        assert commits_per_message(env) >= 1
+    assert commits_per_message(env) < 0.25

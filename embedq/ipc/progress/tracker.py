@@ -224,7 +224,7 @@ class ClientTracker:
         _, is_remote = host = backend.epoch_id or backend.epoch, self.is_remote
         if not backend.supports(Feature.REMOTE_PREFETCH if is_remote else Feature.PREFETCH):
             return None
-        if host != self._recalls[0]:
+        if host != self._recalls[0] or self._recalls[1] is None:  # the error may have ended
             if is_remote:  # these never change: the host checks its own before each permit
                 self._recalls = (host, Recalls())
             else:
