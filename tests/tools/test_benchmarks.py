@@ -1,5 +1,7 @@
 """Smoke tests of the benchmarks. They check that cases run, never how fast."""
 
+import os
+
 import pytest
 
 from benchmarks import runner, slow_sync
@@ -32,6 +34,16 @@ def test_case_prints_a_row(suite, case, tmp_path, capsys):
     options = [f"--only={case}", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
     assert runner.main([suite, *options]) == 0
     assert f"| {case}" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_cases_inherit_the_python_path_after_the_checkout(tmp_path, monkeypatch):
+    (tmp_path / "embedq.py").write_text("raise ImportError('expected the checkout')")
+    (tmp_path / "sitecustomize.py").write_text("open(__file__ + '.imported', 'w').close()")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    options = ["--only=^put$", "--rounds=1", "--scale=0.001", f"--dir={tmp_path}"]
+    assert runner.main(["producers", *options]) == 0
+    assert (tmp_path / "sitecustomize.py.imported").exists()
 
 
 @pytest.mark.slow

@@ -53,10 +53,12 @@ def measure(
     suite: str, case: str, checkout: Path, options: argparse.Namespace, round_number: int
 ) -> dict[str, float]:
     """Run one case in a child process that imports embedq from `checkout`."""
-    paths = os.pathsep.join(map(str, (checkout, checkout / "transports", PACKAGE.parent)))
+    paths = [str(path) for path in (checkout, checkout / "transports", PACKAGE.parent)]
+    if inherited := os.environ.get("PYTHONPATH"):
+        paths.append(inherited)
     arguments = [f"--child={case}", f"--scale={options.scale}", f"--round-number={round_number}"]
     with TemporaryDirectory(dir=options.dir) as folder:
-        environment = {**os.environ, "PYTHONPATH": paths}
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
         if options.sync_delay:
             environment["LD_PRELOAD"] = str(slow_sync.build(Path(folder), options.sync_delay))
         subprocess.run(
