@@ -4,7 +4,9 @@ import os
 
 import pytest
 
-from benchmarks import runner, slow_sync
+from benchmarks import producer_processes, runner, slow_sync
+from benchmarks.measure import Run
+from embedq import Broker
 from tests.platforms import needs
 
 
@@ -44,6 +46,27 @@ def test_cases_inherit_the_python_path_after_the_checkout(tmp_path, monkeypatch)
     options = ["--only=^put$", "--rounds=1", "--scale=0.001", f"--dir={tmp_path}"]
     assert runner.main(["producers", *options]) == 0
     assert (tmp_path / "sitecustomize.py.imported").exists()
+
+
+@pytest.mark.slow
+def test_producer_processes_print_a_row(tmp_path, capsys):
+    options = ["--only=^enqueue, 4", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
+    assert runner.main(["producer_processes", *options]) == 0
+    assert "| enqueue, 4 processes" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_jobs_that_producers_did_not_store_are_reported(tmp_path):
+    run = Run(tmp_path, scale=0.001)
+    with Broker(run.path, role="host"), pytest.raises(RuntimeError, match="7 jobs; expected 8"):
+        producer_processes.total_rate(producer_processes.embedq_producer, 1, run, lambda: 7)
+
+
+@pytest.mark.slow
+def test_a_failed_producer_is_reported(tmp_path):
+    not_a_producer = len
+    with pytest.raises(RuntimeError, match="a producer process has failed"):
+        producer_processes.total_rate(not_a_producer, 2, Run(tmp_path, scale=0.001), lambda: 0)
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from benchmarks.measure import TIMEOUT_S, Run
 PACKAGE = Path(__file__).resolve().parent
 DEFAULT_SUITES = (
     "producers",
+    "producer_processes",
     "bodies",
     "consumers",
     "commits",
