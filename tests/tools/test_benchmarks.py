@@ -1,11 +1,15 @@
 """Smoke tests of the benchmarks. They check that cases run, never how fast."""
 
+import asyncio
 import os
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from benchmarks import producer_processes, runner, slow_sync
 from benchmarks.measure import Run
+from benchmarks.postgres_libraries import UncommittedJobs
 from embedq import Broker
 from tests.platforms import needs
 
@@ -67,6 +71,29 @@ def test_a_failed_producer_is_reported(tmp_path):
     not_a_producer = len
     with pytest.raises(RuntimeError, match="a producer process has failed"):
         producer_processes.total_rate(not_a_producer, 2, Run(tmp_path, scale=0.001), lambda: 0)
+
+
+def test_a_job_of_pgqueuer_counts_until_its_outcome_is_committed():
+    batch = [object()] * 4
+
+    async def claim_during_the_commit(_outcomes):
+        await queries.dequeue(batch_size=4)
+
+    async def work():
+        await queries.dequeue(batch_size=4)
+        await queries.log_jobs(batch)
+
+    queries = SimpleNamespace(
+        dequeue=AsyncMock(return_value=batch), log_jobs=claim_during_the_commit
+    )
+    uncommitted = UncommittedJobs(queries)
+    with pytest.raises(RuntimeError, match="up to 0 uncommitted"):
+        uncommitted.require_at_most(8)
+    asyncio.run(work())
+    assert (uncommitted.current, uncommitted.peak) == (4, 8)
+    uncommitted.require_at_most(8)
+    with pytest.raises(RuntimeError, match="up to 8 uncommitted"):
+        uncommitted.require_at_most(7)
 
 
 @pytest.mark.slow

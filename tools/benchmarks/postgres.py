@@ -134,6 +134,7 @@ CASES: dict[str, Case] = {
     "host": host,
     "pgqueuer": partial(libraries.pgqueuer, "pgqueuer", 500),
     "pgqueuer with defaults": partial(libraries.pgqueuer, "pgqueuer with defaults", 10),
+    "pgqueuer limited to 8": partial(libraries.pgqueuer, "pgqueuer limited to 8", 4, limit=8),
     "TCP client": partial(client, "TCP client", 8),
     "procrastinate": partial(libraries.procrastinate, "procrastinate", 8),
     "TCP client, 32 workers": partial(client, "TCP client, 32 workers", 32),
@@ -152,6 +153,7 @@ RATIOS = [
         for role in ("host", "TCP client")
         for library in ("procrastinate", "pgqueuer", "pgqueuer with defaults", "DBOS")
     ],
+    *[(f"jobs, {role}", "pgqueuer limited to 8 jobs") for role in ("host", "TCP client")],
     *[
         (f"{kind}, {condition}", f"{kind}, {normal}")
         for condition, normal in (

@@ -7,6 +7,7 @@ import asyncio
 from functools import partial
 from importlib import import_module
 from time import perf_counter
+from typing import Any
 
 from benchmarks.measure import Run, Starts, rate
 from benchmarks.postgres_server import database
@@ -49,15 +50,46 @@ def procrastinate(label: str, concurrency: int, run: Run) -> dict[str, float]:
     return {f"{label} {name}": value for name, value in rates.items()}
 
 
-def pgqueuer(label: str, batch_size: int, run: Run) -> dict[str, float]:
-    """Use asyncpg and uvloop, as its command line does."""
+class UncommittedJobs:
+    """Counts the jobs that pgqueuer has claimed, and whose outcome it has not committed yet."""
+
+    def __init__(self, queries: Any) -> None:  # noqa: ANN401
+        self.current = self.peak = 0
+        self._dequeue, self._log_jobs = queries.dequeue, queries.log_jobs
+        queries.dequeue, queries.log_jobs = self._count_claims, self._count_outcomes
+
+    async def _count_claims(self, **options: object) -> list[object]:
+        jobs: list[object] = await self._dequeue(**options)
+        self.current += len(jobs)
+        self.peak = max(self.peak, self.current)
+        return jobs
+
+    async def _count_outcomes(self, outcomes: list[object]) -> None:
+        await self._log_jobs(outcomes)
+        self.current -= len(outcomes)
+
+    def require_at_most(self, limit: int) -> None:
+        """Raise RuntimeError if the count has exceeded `limit`, or has never risen."""
+        if not 0 < self.peak <= limit:
+            raise RuntimeError(
+                f"pgqueuer had up to {self.peak} uncommitted jobs; expected 1 to {limit}. Check "
+                "how this version of pgqueuer claims jobs and applies max_concurrent_tasks"
+            )
+
+
+def pgqueuer(label: str, batch_size: int, run: Run, limit: int | None = None) -> dict[str, float]:
+    """Use asyncpg and uvloop, as its command line does.
+
+    `limit` is the maximum number of uncommitted jobs. pgqueuer's claim query enforces it, and
+    pgqueuer requires it to be at least twice `batch_size`.
+    """
     library, starts = import_module("pgqueuer"), Starts()
     count, total = run.count(1000), run.count(15_000)
 
     async def add(_job: object) -> None:
         starts.add(1, 2)
 
-    async def measure(url: str) -> float:
+    async def measure(url: str) -> tuple[float, UncommittedJobs]:
         connection = await import_module("asyncpg").connect(url)
         queries = library.Queries(library.AsyncpgDriver(connection))
         await queries.install()
@@ -67,16 +99,23 @@ def pgqueuer(label: str, batch_size: int, run: Run) -> dict[str, float]:
                 await queries.enqueue("add", b"[1,2]")
         enqueued = count / (perf_counter() - started)
         await queries.enqueue(["add"] * total, [b"[1,2]"] * total, [0] * total)
+        uncommitted = UncommittedJobs(queries)
         manager = library.QueueManager(queries)
         manager.entrypoint("add")(add)
         drain = import_module("pgqueuer.types").QueueExecutionMode.drain
-        await manager.run(batch_size=batch_size, mode=drain)
+        await manager.run(batch_size=batch_size, max_concurrent_tasks=limit, mode=drain)
         await connection.close()
-        return enqueued
+        return enqueued, uncommitted
 
     with database() as url:
-        enqueued = import_module("uvloop").run(measure(url))
-    return {f"{label} enqueue": enqueued, f"{label} jobs": starts.rate(total + 2 * count)}
+        enqueued, uncommitted = import_module("uvloop").run(measure(url))
+    if limit is not None:
+        uncommitted.require_at_most(limit)
+    return {
+        f"{label} enqueue": enqueued,
+        f"{label} jobs": starts.rate(total + 2 * count),
+        f"{label} peak of uncommitted jobs": uncommitted.peak,
+    }
 
 
 def dbos(run: Run) -> dict[str, float]:
