@@ -4,12 +4,13 @@ import importlib.util
 import itertools
 import sys
 from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock, call
 
 import pytest
 from cryptography.fernet import Fernet
 
-from embedq import JobFailed, Reject, gather, step, wait_for
+from embedq import InvalidOption, JobFailed, JobHandle, Reject, gather, step, wait_for
 from embedq.testing import Sandbox
 from tests import processes
 from tests.docs.markdown import ROOT, blocks
@@ -292,3 +293,100 @@ def test_the_nightly_job_deletes_only_old_dead_letters(load, sandbox):
         sandbox.advance("16d")
     assert [job.id for job in broker.jobs.list(state="failed")] == [handle.id]
     assert [letter.id for letter in mail.dead.list()] == [receipt.id]
+
+
+@pytest.fixture
+def reminders(load, sandbox):
+    """The recipe for delayed calls, with `datetime.now` on the sandbox's clock."""
+    shop = load(source_of("Moving or cancelling a delayed call"), notify=Mock())
+    shop.datetime = Mock(now=lambda _zone: sandbox.now)
+    return shop
+
+
+@pytest.mark.parametrize("hours", [1, 5, 365 * 24])
+def test_a_moved_reminder_keeps_its_id_and_runs_once_at_the_new_time(reminders, sandbox, hours):
+    due = sandbox.now + timedelta(hours=hours)
+    first = reminders.set_reminder("b-7", sandbox.now + timedelta(hours=3), "old")
+    assert reminders.set_reminder("b-7", due, "new").id == first.id
+    sandbox.advance(timedelta(hours=hours, seconds=-1))
+    reminders.notify.assert_not_called()
+    sandbox.advance("1s")
+    reminders.notify.assert_called_once_with("new")
+    sandbox.advance("1d")
+    reminders.notify.assert_called_once()
+
+
+def test_a_reminder_that_is_moved_into_the_past_is_due(reminders, sandbox):
+    handle = reminders.set_reminder("b-7", sandbox.now + timedelta(hours=3), "old")
+    reminders.set_reminder("b-7", datetime(2000, 1, 1, tzinfo=UTC), "new")
+    assert handle.status().state == "queued"
+
+
+def test_a_reminder_cannot_be_moved_beyond_365_days(reminders, sandbox):
+    due = sandbox.now + timedelta(hours=3)
+    handle = reminders.set_reminder("b-7", due, "old")
+    with pytest.raises(InvalidOption):
+        reminders.set_reminder("b-7", sandbox.now + timedelta(days=365, seconds=1), "new")
+    assert (handle.status().run_at, handle.status().args) == (due, ["old"])
+
+
+def test_cancelling_a_reminder_affects_only_its_key_and_frees_it(reminders, sandbox):
+    due = sandbox.now + timedelta(hours=3)
+    reminders.set_reminder("b-7", due, "cancelled")
+    reminders.set_reminder("b-8", due, "other booking")
+    assert reminders.cancel_reminder("b-7")
+    assert not reminders.cancel_reminder("b-7")
+    reminders.set_reminder("b-7", due + timedelta(hours=1), "set again")
+    sandbox.advance("2d")
+    assert reminders.notify.mock_calls == [call("other booking"), call("set again")]
+
+
+def test_cancelling_an_unknown_key_leaves_a_cancelled_placeholder(reminders):
+    assert not reminders.cancel_reminder("b-7")
+    assert [job.state for job in reminders.broker.jobs.list()] == ["cancelled"]
+
+
+def test_a_placeholder_that_was_not_cancelled_sends_nothing(reminders, sandbox, monkeypatch):
+    monkeypatch.setattr(JobHandle, "cancel", Mock(side_effect=SystemExit))
+    with pytest.raises(SystemExit):
+        reminders.cancel_reminder("b-7")
+    sandbox.advance("1d")
+    assert [job.state for job in reminders.broker.jobs.list()] == ["succeeded"]
+    reminders.notify.assert_not_called()
+
+
+def test_a_running_reminder_is_neither_cancelled_nor_moved(reminders, sandbox):
+    during_the_run = {}
+
+    def notify(text):
+        if text == "old":
+            during_the_run["cancelled"] = reminders.cancel_reminder("b-7")
+            due = sandbox.now + timedelta(hours=1)
+            during_the_run["id"] = reminders.set_reminder("b-7", due, "new").id
+
+    reminders.notify.side_effect = notify
+    first = reminders.set_reminder("b-7", sandbox.now, "old")
+    sandbox.advance("2h")
+    assert during_the_run["cancelled"] is False
+    assert during_the_run["id"] != first.id
+    assert first.status().state == "succeeded"
+    assert reminders.notify.mock_calls == [call("old"), call("new")]
+
+
+def test_a_reminder_that_waits_for_a_retry_can_be_cancelled(reminders, sandbox):
+    reminders.notify.side_effect = OSError
+    handle = reminders.set_reminder("b-7", sandbox.now, "text")
+    sandbox.advance(0)
+    assert handle.status().state == "retrying"
+    assert reminders.cancel_reminder("b-7")
+    assert handle.status().state == "cancelled"
+
+
+def test_cancelling_a_second_reminder_leaves_the_retries_of_the_first(reminders, sandbox):
+    reminders.notify.side_effect = [OSError, None]
+    first = reminders.set_reminder("b-7", sandbox.now, "old")
+    sandbox.advance(0)
+    second = reminders.set_reminder("b-7", sandbox.now + timedelta(hours=1), "new")
+    assert reminders.cancel_reminder("b-7")
+    sandbox.advance("2h")
+    assert (first.status().state, second.status().state) == ("succeeded", "cancelled")
