@@ -26,7 +26,11 @@ _ACTIVATION_BATCH = 128
 
 
 def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit: int) -> None:
-    """Load one chunk from the `source` that `needs_refill` returned. Takes the writer lock."""
+    """Load one chunk for a claim of `limit` messages. Takes the writer lock.
+
+    `source` is the result of `needs_refill`. Most sources of a new index are empty, so the refill
+    continues with the next one that the claim needs until it finds messages.
+    """
     reentry.check(group.loading_guard, group.loading)
     engine.maintenance.report_interruptions(group)  # before the events of the next attempts
     with group.loading_guard, group.loading:
@@ -34,18 +38,28 @@ def refill_index(engine: Core, group: GroupState, source: int | Timeline, limit:
             with engine.writer.entry, engine.writer.lock:
                 engine.writer.settle()
                 engine.writer.change(lambda: recover_leases(engine, group))
-        if isinstance(source, Timeline):
-            _refill_timeline(engine, group, source)
-        else:
-            _refill_stream(engine, group, source, limit)
+        needed: int | Timeline | None = source
+        while needed is not None:
+            if isinstance(needed, Timeline):
+                needed = _refill_timeline(engine, group, needed, limit)
+            else:
+                needed = _refill_stream(engine, group, needed, limit)
 
 
-def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> None:
+def _needed_source(engine: Core, group: GroupState, limit: int) -> int | Timeline | None:
+    """Return the source that a claim must load next. Requires the writer lock."""
+    return engine.writer.change(lambda: group.index.needs_refill(limit, engine.now_ms()))
+
+
+def _refill_stream(
+    engine: Core, group: GroupState, level: int, limit: int
+) -> int | Timeline | None:
+    """Load a chunk of one priority. If it was empty, return the next source to load."""
     index = group.index
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
-        if engine.writer.change(lambda: index.needs_refill(limit, engine.now_ms())) != level:
-            return  # another thread has already loaded it
+        if _needed_source(engine, group, limit) != level:
+            return None  # another thread has already loaded it
         stream = index.streams[level]
         generation = index.generation
         index.begin_load()
@@ -61,12 +75,17 @@ def _refill_stream(engine: Core, group: GroupState, level: int, limit: int) -> N
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         if index.generation != generation:
-            return
+            return None
         admit_one = partial(admit, engine, group, now=engine.now_ms())
         engine.writer.change(lambda: index.load(level, chunk, group.queue.last, admit_one))
+        was_empty = stream.live and not (chunk.fresh or chunk.others)
+        return _needed_source(engine, group, limit) if was_empty else None
 
 
-def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> None:
+def _refill_timeline(
+    engine: Core, group: GroupState, timeline: Timeline, limit: int
+) -> int | Timeline | None:
+    """Load a chunk of a timeline. If it was empty, return the next source to load."""
     index = group.index
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
@@ -75,7 +94,7 @@ def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> Non
             activate = partial(index.activate_due, _ACTIVATION_BATCH, admit_one)
             engine.writer.change(lambda: group.waiters.wake(activate()))
         if timeline not in {index.delayed, index.retries, index.tail} or timeline.complete:
-            return
+            return None
         generation = index.generation
         after = timeline.request()
         index.begin_load()
@@ -85,9 +104,11 @@ def _refill_timeline(engine: Core, group: GroupState, timeline: Timeline) -> Non
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         if index.generation != generation or timeline.after != after or timeline.complete:
-            return
+            return None
         admit_one = partial(admit, engine, group, now=engine.now_ms())
         engine.writer.change(lambda: index.load_due(timeline, chunk, admit_one))
+        was_empty = timeline.complete and not chunk.rows
+        return _needed_source(engine, group, limit) if was_empty else None
 
 
 def recover_leases(engine: Core, group: GroupState) -> None:
