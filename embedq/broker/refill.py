@@ -95,6 +95,9 @@ def _refill_timeline(
             engine.writer.change(lambda: group.waiters.wake(activate()))
         if timeline not in {index.delayed, index.retries, index.tail} or timeline.complete:
             return None
+        if not group.queue.spans(group.floor):  # the store has no message for this group
+            engine.writer.change(lambda: index.mark_loaded(group.queue.last))
+            return None
         generation = index.generation
         after = timeline.request()
         index.begin_load()
