@@ -85,8 +85,20 @@ def test_put_get_and_ack_take_one_round_trip_each(counted):
 def test_round_trips_of_a_job_are_bounded(counted):
     broker, count = counted
     job = broker.job(add)
-    # Two commits, and up to three reads of the job. A read has three queries and a COMMIT.
-    assert count(lambda: job.enqueue(1, 2).result(TIMEOUT_S)) <= 2 + 3 * 4
+    # Two commits, and up to three reads of the job. A read has two queries and a COMMIT.
+    assert count(lambda: job.enqueue(1, 2).result(TIMEOUT_S)) <= 2 + 3 * 3
+
+
+def test_status_of_a_job_takes_two_round_trips(counted):
+    broker, count = counted
+    job = broker.job(add, name="status")
+    finished = job.enqueue(1, 2)
+    finished.result(TIMEOUT_S)
+    broker.queue(job.queue).pause()
+    queued = job.enqueue(1, 2)
+    for handle, state in [(finished, "succeeded"), (queued, "queued")]:
+        assert handle.status().state == state
+        assert count(handle.status) == 2 + 1  # nothing waits for the response to the COMMIT
 
 
 def test_released_jobs_start_and_end_in_one_round_trip(counted):
