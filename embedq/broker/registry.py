@@ -17,7 +17,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
 from embedq.storage.ops.groups import MarkGroup
 from embedq.storage.ops.scan_starts import stored_scan_starts
-from embedq.storage.read.ranges import stored_gaps
+from embedq.storage.read.ranges import all_stored_gaps
 from embedq.storage.read.scan import meta_by_id
 from embedq.storage.rows import GroupRow, QueueRow
 from embedq.storage.statements import SKIPPED, SKIPPED_AT, UNUSED
@@ -123,7 +123,7 @@ def load_queues(engine: Core) -> dict[str, QueueState]:
     """Read all queues and their groups from the store."""
     store = engine.store
     queues, groups = store.catalogue()
-    gaps = store.query(lambda db: {row.id: stored_gaps(db, row.id) for row in queues})
+    gaps = store.query(all_stored_gaps)
     scan_starts = store.query(stored_scan_starts)
     by_id: dict[int, QueueState] = {}
     for row in queues:
