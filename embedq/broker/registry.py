@@ -10,13 +10,21 @@ from typing import Final
 from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.state import GroupState, GroupUse, QueueState
-from embedq.errors import GroupNotFound, InvalidOption, QueueNotFound, StoreFull, short_repr
+from embedq.errors import (
+    GroupNotFound,
+    InvalidOption,
+    QueueNotFound,
+    StorageError,
+    StoreFull,
+    short_repr,
+)
 from embedq.message import default_attempts
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
-from embedq.storage.ops import DeclareGroup, DeclareQueue, Op, Pause
+from embedq.storage.ops import DeclareGroup, DeclareQueue, MarkJobQueue, Op, Pause
 from embedq.storage.ops.groups import MarkGroup
 from embedq.storage.ops.scan_starts import stored_scan_starts
+from embedq.storage.read.job_cleanup import is_job_queue
 from embedq.storage.read.ranges import all_stored_gaps
 from embedq.storage.read.scan import meta_by_id
 from embedq.storage.rows import GroupRow, QueueRow
@@ -171,6 +179,15 @@ def declare_queue(engine: Core, name: str, changes: Mapping[str, object]) -> Que
     elif policy.protocol_defaults:
         policy = defaults
     return ensure_queue(engine, name, policy.changed(**changes) if changes else None)
+
+
+def mark_job_queue(engine: Core, name: str) -> None:
+    """Mark a queue as a job queue. Each process asks for that, so most calls need no commit."""
+    if (queue := engine.queues.get(name)) is not None:
+        with suppress(StorageError):  # the commit needs no connection for reading
+            if engine.store.query(partial(is_job_queue, queue=queue.id)):
+                return
+    engine.writer.run(StoreOnlyTask(MarkJobQueue(name)))
 
 
 def register_queue(engine: Core, row: QueueRow) -> None:
