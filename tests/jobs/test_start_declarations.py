@@ -6,6 +6,7 @@ from embedq import Broker, RetryPolicy, StoreBusy
 from embedq.broker.admin import Admin
 from embedq.storage.read.failure_handlers import failure_handlers
 from embedq.workers import manager
+from tests.polling import wait_until
 
 
 def charge(card):
@@ -68,6 +69,54 @@ def test_job_that_is_declared_during_the_start_reaches_the_remaining_queues(work
     monkeypatch.setattr(manager, "declare_group", declare_job_first)
     worker.start()
     assert limits_of(worker, "b") == {"a": 1, "b": 2, "c": 3}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["client", "auto"])
+@pytest.mark.parametrize("change", ["deleted", "replaced", "without group"])
+def test_consumer_starts_after_a_change_during_the_start(path, monkeypatch, role, change):
+    declare_group = manager.declare_group
+    received = []
+    worker = Broker(path, durability="normal", role=role)
+    other = Broker(path, durability="normal")
+
+    @worker.queue("plain").consumer
+    def receive(body):
+        received.append(body)
+
+    def change_first(*args):
+        queue = other.queue("plain")
+        if change == "without group":
+            queue.group("default").remove()
+        else:
+            queue.delete()
+        if change == "replaced":
+            assert other.queue("plain", max_length=7).get_many(1, timeout=0) == []
+        return declare_group(*args)
+
+    try:
+        if role == "auto":
+            assert worker.backend  # it becomes the host
+            worker.wait_until_served()
+        assert other.queue("plain").get_many(1, timeout=0) == []  # creates the group
+        monkeypatch.setattr(manager, "declare_group", change_first)
+        worker.start()
+        other.queue("plain").put("body")
+        wait_until(lambda: received == ["body"])
+        [pool] = worker.holder.runner.pools
+        assert pool.runner.group.queue.policy.max_length == (7 if change == "replaced" else None)
+    finally:
+        for broker in (worker, other) if role == "client" else (other, worker):
+            broker.stop()
+
+
+def test_queue_is_marked_although_the_mark_cannot_be_read(worker, monkeypatch):
+    def refuse(*_, **__):
+        raise StoreBusy("injected")
+
+    monkeypatch.setattr("embedq.broker.registry.is_job_queue", refuse)
+    worker.start()
+    assert_declared(worker, a=1, b=2)
 
 
 def test_start_can_be_repeated_after_it_fails_midway(worker, monkeypatch):
