@@ -110,7 +110,7 @@ def _refill_timeline(
             return None
         admit_one = partial(admit, engine, group, now=engine.now_ms())
         engine.writer.change(lambda: index.load_due(timeline, chunk, admit_one))
-        was_empty = timeline.complete and not chunk.rows
+        was_empty = chunk.complete and not chunk.rows
         return _needed_source(engine, group, limit) if was_empty else None
 
 
