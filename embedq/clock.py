@@ -106,6 +106,21 @@ def from_ms(ms: int) -> datetime:
         return datetime.max.replace(tzinfo=UTC) if ms > 0 else datetime.min.replace(tzinfo=UTC)
 
 
+def unix_seconds(value: datetime | float, what: str) -> float:
+    """Convert a timezone-aware datetime or a Unix timestamp to seconds. Raises InvalidOption."""
+    if isinstance(value, datetime):
+        if value.tzinfo is None:
+            raise InvalidOption(
+                f"{what} must be timezone-aware, got {value.isoformat()}",
+                hint="use datetime.now(UTC), or set tzinfo",
+                argument=what,
+            )
+        return value.timestamp()
+    if type(value) is int or (type(value) is float and math.isfinite(value)):
+        return value
+    raise invalid_value(what, value, "a timezone-aware datetime or a Unix timestamp")
+
+
 def parse_duration(value: str | float | timedelta, what: str) -> float:
     """Convert a duration to seconds.
 

@@ -44,6 +44,7 @@ from embedq.workers.worker_context import is_importing_handlers, is_worker
 if TYPE_CHECKING:
     import asyncio
     from contextvars import ContextVar
+    from datetime import datetime
     from zoneinfo import ZoneInfo
 
     from embedq.app.listeners import BrokerListener, ListenerService
@@ -610,6 +611,8 @@ class Broker:
         *,
         every: Duration | None = None,
         tz: str | ZoneInfo = "UTC",
+        start: datetime | float | None = None,
+        end: datetime | float | None = None,
         catch_up: Literal["latest", "all", "skip"] = "latest",
         overlap: Literal["allow", "skip"] = "allow",
         name: str | None = None,
@@ -625,6 +628,9 @@ class Broker:
             cron: A cron expression such as "0 3 * * *".
             every: A fixed interval, instead of `cron`.
             tz: The IANA time zone of `cron`.
+            start: The earliest time of a tick, as an aware datetime or a Unix timestamp. `every`
+                counts from it. Ticks before the schedule was first stored are not enqueued.
+            end: The latest time of a tick. It can be in the past.
             catch_up: Which missed ticks to enqueue after downtime: the "latest", "all" (the last
                 1,000 at most), or with "skip" only one that is less than a minute late.
             overlap: With "skip", a tick is dropped while the previous run is unfinished.
@@ -636,9 +642,10 @@ class Broker:
             InvalidOption: The expression, the time zone or another option is invalid.
             TypeError: The arguments do not match the job's parameters.
         """
+        from embedq.broker.jobs.bounds import make_bounds  # noqa: PLC0415  # lazy import
         from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # lazy import
 
-        timetable = Timetable(cron, every, tz)
+        timetable = Timetable(cron, every, tz, make_bounds(start, end))
 
         def decorate(job: J) -> J:
             self.jobs.add_schedule(

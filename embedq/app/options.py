@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final, Literal, TypedDict, TypeGuard, cast, get_args, get_origin
@@ -12,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from embedq.app.body_sampler import BodySampler
-from embedq.clock import parse_duration, to_ms
+from embedq.clock import parse_duration, to_ms, unix_seconds
 from embedq.errors import InvalidOption, InvalidPayload, LimitExceeded, invalid_value, short_repr
 from embedq.ids import SEQ_MAX
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
@@ -312,18 +311,7 @@ def make_draft(
 
 
 def _at_ms(at: At, now_ms: int, limits: Limits) -> int:
-    if isinstance(at, datetime):
-        if at.tzinfo is None:
-            raise InvalidOption(
-                f"at must be timezone-aware, got {at.isoformat()}",
-                hint="use datetime.now(UTC), or set tzinfo",
-                argument="at",
-            )
-        seconds = at.timestamp()
-    elif type(at) is int or (type(at) is float and math.isfinite(at)):
-        seconds = at
-    else:
-        raise invalid_value("at", at, "a timezone-aware datetime or a Unix timestamp")
+    seconds = unix_seconds(at, "at")
     if seconds * 1000 > now_ms + limits.delay_max_s * 1000:
         raise _too_far("at", at, limits)
     return max(0, to_ms(seconds))

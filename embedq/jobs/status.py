@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from embedq.broker.jobs.bounds import split_bounds
 from embedq.broker.jobs.status import (
     Arguments,
     ChildCounts,
@@ -60,6 +61,8 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     process declares the schedule. `dynamic` means that it was set at run time. `args` and `kwargs`
     are the job's arguments as JSON values. `last_state` is the state of the last run's job, also
     after its result has expired. It is None if there was no run or the waiting job was purged.
+    `ended` means that `end` has passed or that no tick remains before it. Such a schedule has no
+    `next_run` and is never overdue.
     """
 
     name: str
@@ -78,6 +81,9 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     last_state: JobState | None = None
+    start: datetime | None = None
+    end: datetime | None = None
+    ended: bool = False
 
 
 def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> ScheduleStatus:
@@ -85,21 +91,27 @@ def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> Sch
     definition, call = record.definition, Arguments()
     with suppress(ValueError, RecursionError):
         call = msgspec.json.decode(definition.message.body, type=Arguments)
+    expression, bounds = split_bounds(definition.expression)
+    ended = bounds.end_ms is not None and (record.next_tick is None or bounds.end_ms < now_ms)
+    next_tick = None if ended else record.next_tick
     return ScheduleStatus(
         name=record.name,
         job=definition.job,
         queue=definition.queue,
-        expression=definition.expression,
+        expression=expression,
         tz=definition.tz,
         catch_up=definition.catch_up,
         overlap=definition.overlap,
-        next_run=to_datetime(record.next_tick),
+        next_run=to_datetime(next_tick),
         last_run=to_datetime(record.last_run),
         last_job_id=None if record.last_seq is None else ids.encode(record.last_seq),
         paused=record.paused,
-        overdue=record.next_tick is not None and record.next_tick + MISSED_AFTER_MS < now_ms,
+        overdue=next_tick is not None and next_tick + MISSED_AFTER_MS < now_ms,
         dynamic=record.dynamic,
         last_state=record.last_state,
         args=call.args,
         kwargs=call.kwargs,
+        start=to_datetime(bounds.start_ms),
+        end=to_datetime(bounds.end_ms),
+        ended=ended,
     )

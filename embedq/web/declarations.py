@@ -65,4 +65,6 @@ class Declarations:
                 now = backend.now_ms()
                 first = schedule.timetable.next(now)
                 # Unlike `schedule_declare`, this does not restore a schedule that was removed.
-                backend.admin.schedule_redeclare(name, schedule.definition, now, first)
+                backend.admin.schedule_redeclare(
+                    name, schedule.definition, now, first, schedule.timetable.bounds
+                )

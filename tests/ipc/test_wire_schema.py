@@ -62,8 +62,12 @@ def current_schema():
         for index, parameter in enumerate(sent):
             part = f"{name}[{index}]"
             yield from describe(part, types.type_info(hints[parameter.name]))
-            required = parameter.default is parameter.empty
-            yield f"{part} required" if required else f"{part} = {parameter.default!r}"
+            if parameter.default is parameter.empty:
+                yield f"{part} required"
+            elif isinstance(parameter.default, msgspec.Struct):  # its repr has Python names
+                yield f"{part} optional"
+            else:
+                yield f"{part} = {parameter.default!r}"
         yield from describe(f"{name}->", types.type_info(hints["return"]))
 
 

@@ -170,6 +170,13 @@ def test_schedule_shows_the_outcome_of_its_last_run(client, box, broker, confirm
     assert links(page, "/job") == []
 
 
+def test_schedule_shows_its_bounds_and_that_it_has_ended(client, box, broker, confirm):
+    broker.jobs.set_schedule("past", confirm, "@daily", start=0, end=86_400)
+    page = text_of(client.page("/schedules"))
+    assert re.search("Ended .*from 1970-01-01 00:00:00 UTC.*until 1970-01-02 00:00:00 UTC", page)
+    assert "Overdue" not in page
+
+
 def test_schedules_page_reads_only_its_own_schedules(client, broker, confirm, monkeypatch):
     for name in "dcba":
         broker.jobs.set_schedule(f"run-{name}", confirm, "0 3 * * *")

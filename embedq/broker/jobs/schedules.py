@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from embedq.broker.call_records import Record, commit_recorded, current_call
 from embedq.broker.core import Core
+from embedq.broker.jobs.bounds import UNBOUNDED, split_bounds
 from embedq.broker.jobs.tasks import get_job
 from embedq.broker.put import BoundedPut, PutRequest, queue_full
 from embedq.broker.registry import declare_queue
@@ -67,13 +68,15 @@ def position(record: ScheduleRecord, now: int) -> int:
     return now if record.removed or record.dynamic else record.last_tick
 
 
-def _next_tick(definition: ScheduleDefinition, after: int) -> int | None:
+def _next_tick(
+    definition: ScheduleDefinition, after: int, fallback: int | None = None
+) -> int | None:
     from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # loads cronsim
 
     try:
         return Timetable.parse(definition.expression, definition.tz).next(after)
     except InvalidOption:  # for example, this machine lacks the time zone
-        return None
+        return fallback
 
 
 def redefine(
@@ -99,7 +102,15 @@ def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, sk
     engine.prefetched.settle_finished()  # a finished run does not overlap
 
     def update(record: ScheduleRecord) -> bool:
-        return not record.dynamic and advance(engine, record, tick, next_tick, skip=skip)
+        if record.dynamic:
+            return False
+        following = next_tick
+        # During a deployment, the caller's bounds can differ from the stored ones. Its next tick
+        # would then list an ended schedule as active, or an active one as ended.
+        _, bounds = split_bounds(record.definition.expression)
+        if next_tick is None or bounds != UNBOUNDED:
+            following = _next_tick(record.definition, tick, fallback=next_tick)
+        return advance(engine, record, tick, following, skip=skip)
 
     task = ScheduleTask(engine, name, update, tick=tick)
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from itertools import count, islice, takewhile
 from typing import Final, NamedTuple
@@ -11,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
+from embedq.broker.jobs.bounds import UNBOUNDED, Bounds, split_bounds
 from embedq.clock import from_ms, parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.limits import LIMITS
@@ -50,10 +52,17 @@ class Tick(NamedTuple):
 class Timetable:
     """A validated cron expression or interval. Raises InvalidOption.
 
-    Intervals are counted from the Unix epoch, so that all processes compute the same ticks.
+    Intervals are counted from the start of `bounds`, or else from the Unix epoch, so that all
+    processes compute the same ticks. `expression` does not include the bounds.
     """
 
-    def __init__(self, cron: str | None, every: Duration | None, tz: str | ZoneInfo) -> None:
+    def __init__(
+        self,
+        cron: str | None,
+        every: Duration | None,
+        tz: str | ZoneInfo,
+        bounds: Bounds = UNBOUNDED,
+    ) -> None:
         if (cron is None) == (every is None):
             raise InvalidOption(
                 "a schedule needs either a cron expression or every=",
@@ -61,7 +70,8 @@ class Timetable:
                 argument="every",
             )
         self.tz = str(tz)
-        self._zone = _zone(self.tz)
+        self.bounds = bounds
+        self.zone = _zone(self.tz)
         self._interval = 0 if every is None else _interval_ms(every, self.tz)
         if self._interval:
             size, unit = next(each for each in _UNITS if self._interval % each[0] == 0)
@@ -72,9 +82,10 @@ class Timetable:
     @classmethod
     def parse(cls, expression: str, tz: str) -> Timetable:
         """Return the timetable of a stored `expression`. Raises InvalidOption."""
+        expression, bounds = split_bounds(expression)
         if expression.startswith("every "):
-            return cls(None, expression.removeprefix("every "), tz)
-        return cls(expression, None, tz)
+            return cls(None, expression.removeprefix("every "), tz, bounds)
+        return cls(expression, None, tz, bounds)
 
     def oversized_steps(self) -> Iterator[str]:
         """Describe each step that exceeds its field, and so is not the interval between ticks."""
@@ -89,14 +100,26 @@ class Timetable:
                     )
 
     def _after(self, after: int) -> Iterator[int]:
-        if self._interval:
-            yield from count((after // self._interval + 1) * self._interval, self._interval)
-        start = from_ms(after // 1000 * 1000).astimezone(self._zone)
-        for moment in CronSim(self.expression, start):
-            # Starting in the repeated hour at the end of DST can yield times that have passed.
-            if (tick := to_ms(moment.timestamp())) > after:
-                after = tick
-                yield tick
+        """Return the ticks within the bounds that are later than `after`."""
+        if self.bounds.start_ms is not None:
+            after = max(after, self.bounds.start_ms - 1)
+        ticks = self._interval_ticks(after) if self._interval else self._cron_ticks(after)
+        end = self.bounds.end_ms
+        return ticks if end is None else takewhile(lambda tick: tick <= end, ticks)
+
+    def _interval_ticks(self, after: int) -> Iterator[int]:
+        origin = self.bounds.start_ms or 0
+        passed = (after - origin) // self._interval
+        return count(origin + (passed + 1) * self._interval, self._interval)
+
+    def _cron_ticks(self, after: int) -> Iterator[int]:
+        with suppress(OverflowError):  # there are no ticks after the year 9999
+            start = from_ms(after // 1000 * 1000).astimezone(self.zone)
+            for moment in CronSim(self.expression, start):
+                # Starting in the repeated hour at the end of DST can yield times that have passed.
+                if (tick := to_ms(moment.timestamp())) > after:
+                    after = tick
+                    yield tick
 
     def next(self, after: int) -> int | None:
         """Return the first tick later than `after`, or None if there is none."""
@@ -104,6 +127,8 @@ class Timetable:
 
     def latest(self, after: int, until: int, limit: int) -> list[int]:
         """Return the last `limit` ticks in (after, until], oldest first."""
+        if self.bounds.end_ms is not None:
+            until = min(until, self.bounds.end_ms)
         # Search a growing window, because a long outage can span millions of ticks.
         window = 1_000
         while True:

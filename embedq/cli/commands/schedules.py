@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from datetime import datetime
+from typing import Any, Final
 
 import click
 import msgspec
 
+from embedq.broker.jobs.bounds import make_bounds
 from embedq.cli import database, output
 from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
 from embedq.cli.formatting import ABSENT, table, timestamp
 from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
+from embedq.cli.values import parse_time
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.schedules.schedule_definition import make_definition
 from embedq.jobs.status import ScheduleStatus, schedule_status
 from embedq.names import check_key
 from embedq.support.printable import escape_controls
+
+_TIME_HELP: Final = (
+    "ISO 8601 such as 2027-01-31T08:00 (local time unless a zone is given), or a Unix timestamp."
+)
 
 
 @click.command("list")
@@ -26,7 +33,7 @@ def list_schedules(common: GlobalOptions) -> None:
     """List the schedules with their next run and the outcome of their last one, in UTC.
 
     A schedule becomes overdue when no running process declares it or, if it was set at run time,
-    when no process runs jobs.
+    when no process runs jobs. One that has no tick left before its end is listed as ended.
     """
     view = database.open_reader(common)
     records = list(map(database.output_redactor(common, view).schedule, view.schedule_list()))
@@ -38,9 +45,9 @@ def list_schedules(common: GlobalOptions) -> None:
     rows = [
         (
             status.name,
-            status.expression,
+            record.definition.expression,  # includes the start and the end
             status.tz,
-            timestamp(record.next_tick),
+            ABSENT if status.ended else timestamp(record.next_tick),
             timestamp(record.last_run),
             status.last_state or ABSENT,
             _state(status),
@@ -52,6 +59,8 @@ def list_schedules(common: GlobalOptions) -> None:
 
 
 def _state(status: ScheduleStatus) -> str:
+    if status.ended:
+        return "ended"
     if status.paused or status.overdue:
         return "paused" if status.paused else "overdue"
     return "failing" if status.last_state in {"failed", "retrying"} else "active"
@@ -63,6 +72,12 @@ def _state(status: ScheduleStatus) -> str:
 @click.option("--cron", metavar="EXPRESSION", help='A cron expression, such as "0 3 * * *".')
 @click.option("--every", metavar="DURATION", help="A fixed interval, such as 10m.")
 @click.option("--tz", default="UTC", metavar="ZONE", help="The time zone of --cron. Default: UTC.")
+@click.option(
+    "--start",
+    metavar="TIME",
+    help=f"The earliest time of a tick, from which --every counts: {_TIME_HELP}",
+)
+@click.option("--end", metavar="TIME", help="The latest time of a tick, in the format of --start.")
 @click.option(
     "--args", default="[]", metavar="JSON", help="The positional arguments, as an array."
 )
@@ -100,7 +115,10 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
         "kwargs": _parse_json(options["kwargs"], "--kwargs", dict[str, msgspec.Raw], "object"),
         "typed": True,
     }
-    timetable = Timetable(options["cron"], options["every"], options["tz"])
+    bounds = make_bounds(
+        _optional_time(options["start"], "--start"), _optional_time(options["end"], "--end")
+    )
+    timetable = Timetable(options["cron"], options["every"], options["tz"], bounds)
     with database.open_backend(common) as backend:
         definition = make_definition(
             job,
@@ -111,11 +129,20 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
             catch_up=options["catch_up"],
             overlap=options["overlap"],
         )
-        record = backend.admin.schedule_set(name, definition)
+        record = backend.admin.schedule_set(name, definition, bounds)
         status = schedule_status(record, backend.ids, backend.now_ms())
-    state = "is paused" if record.paused else f"runs next at {timestamp(record.next_tick)} UTC"
+    if status.ended:
+        state = "has ended"
+    elif status.paused:
+        state = "is paused"
+    else:
+        state = f"runs next at {timestamp(record.next_tick)} UTC"
     text = f"schedule {escape_controls(name)} {state}"
     output.print_result(status.to_dict(), text, as_json=common.json)
+
+
+def _optional_time(text: str | None, option: str) -> datetime | None:
+    return None if text is None else parse_time(text, option)
 
 
 def _parse_json(text: str, option: str, expected: type, name: str) -> object:

@@ -32,6 +32,10 @@ class Schedule(msgspec.Struct):
     last_tick: int = 0
     next_tick: int | None = None
     blocked: bool = False
+    #: Whether this process has removed the schedule since it declared it.
+    is_removed: bool = False
+    #: Whether the current host has refused the schedule's bounds. It then has no ticks.
+    is_refused: bool = False
     #: When the current run declared the schedule, and `backend.handshakes` when it was last sent.
     declared_at: int | None = None
     handshakes: int = 0

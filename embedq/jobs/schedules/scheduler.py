@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.features import Feature
-from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound
+from embedq.broker.jobs.bounds import UNBOUNDED
+from embedq.errors import EmbedqError, QueueFull, ScheduleNotFound, UnsupportedOption
 from embedq.jobs.host import JobBroker
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_lock
@@ -64,7 +65,7 @@ class Scheduler(ServiceFactory):
             try:
                 self.run_due(backend)
                 if older_schedules.is_needed(backend):
-                    older_schedules.restore_own(backend, list(self.schedules.values()))
+                    older_schedules.restore_own(backend, self._accepted())
                 reported = None
                 if (due := self.next_due()) is not None:
                     sleep = min(sleep, max(1, due - backend.now_ms()) / 1000)
@@ -83,11 +84,19 @@ class Scheduler(ServiceFactory):
         if backend.supports(Feature.SCHEDULE_DECLARATIONS):
             backend.admin.schedule_withdraw()
         elif older_schedules.is_needed(backend):
-            older_schedules.restore_replaced(backend, list(self.schedules.values()))
+            older_schedules.restore_replaced(backend, self._accepted())
+
+    def _accepted(self) -> list[schedule_definition.Schedule]:
+        return [each for each in list(self.schedules.values()) if not each.is_refused]
+
+    def check_host(self, backend: Backend) -> None:
+        """Raise UnsupportedOption if the host would refuse a declared schedule."""
+        if any(each.timetable.bounds != UNBOUNDED for each in list(self.schedules.values())):
+            backend.require(Feature.SCHEDULE_BOUNDS)
 
     def next_due(self) -> int | None:
         """Return the time of the next tick in Unix milliseconds, as of the last `run_due`."""
-        ticks = [each.next_tick for each in list(self.schedules.values()) if not each.blocked]
+        ticks = [each.next_tick for each in self._accepted() if not each.blocked]
         return min(filter(None, [*ticks, self._next_dynamic_tick]), default=None)
 
     def discard(self, job: str, instance: int | None = None) -> None:
@@ -111,6 +120,7 @@ class Scheduler(ServiceFactory):
         with self._lock:
             if (schedule := self.schedules.get(name)) is not None:
                 schedule.next_tick = None
+                schedule.is_removed = True
 
     def declare_all(self, backend: Backend | None = None) -> Backend:
         """Store the job queues and schedules that are new to the backend, and return it."""
@@ -119,15 +129,16 @@ class Scheduler(ServiceFactory):
             self._register_queues()
             now = backend.now_ms()
             for schedule in list(self.schedules.values()):
-                ids = backend.ids
-                if schedule.ids is not ids or schedule.declared_at is None:
-                    _declare(schedule, backend, backend.now_ms())
-                    schedule.ids = ids
-                elif schedule.next_tick is not None and (
-                    schedule.handshakes != backend.handshakes
-                    or schedule.last_tick > now  # another process may have reset the schedule
-                ):
-                    _renew(schedule, backend, now)
+                try:
+                    _synchronize(schedule, backend, now)
+                except UnsupportedOption as error:  # must not stop the other schedules
+                    if schedule.timetable.bounds == UNBOUNDED:
+                        raise
+                    if not schedule.is_refused:
+                        _log.warning("schedule %r does not run: %s", schedule.name, error)
+                    schedule.is_refused = True
+                else:
+                    schedule.is_refused = False
         return backend
 
     def run_due(self, backend: Backend | None = None) -> int:
@@ -136,13 +147,27 @@ class Scheduler(ServiceFactory):
         backend = self.declare_all(backend)
         with self._lock:
             now = backend.now_ms()
-            for schedule in list(self.schedules.values()):
+            for schedule in self._accepted():
                 if schedule.next_tick is not None and schedule.next_tick <= now:
                     enqueued += _enqueue_ticks(schedule, backend, now)
         count, self._next_dynamic_tick = 0, None
         if backend.supports(Feature.RUNTIME_SCHEDULES):
             count, self._next_dynamic_tick = backend.admin.schedule_run_due()
         return enqueued + count
+
+
+def _synchronize(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> None:
+    """Declare a schedule that is new to the database, or renew one that is new to the host."""
+    ids = backend.ids
+    if schedule.ids is not ids or schedule.declared_at is None:
+        _declare(schedule, backend, backend.now_ms())
+        schedule.ids = ids
+        schedule.is_removed = False
+    elif not schedule.is_removed and (
+        schedule.handshakes != backend.handshakes
+        or schedule.last_tick > now  # another process may have reset the schedule
+    ):
+        _renew(schedule, backend, now)
 
 
 def _declare(schedule: schedule_definition.Schedule, backend: Backend, now: int) -> None:
@@ -155,7 +180,8 @@ def _declare(schedule: schedule_definition.Schedule, backend: Backend, now: int)
             schedule.replaced = stored
     if schedule.backend is not None and backend.supports(Feature.RUNTIME_SCHEDULES):
         declare = backend.admin.schedule_redeclare  # a failover must not undo a removal
-    last = declare(schedule.name, schedule.definition, now, schedule.timetable.next(now))
+    timetable = schedule.timetable
+    last = declare(schedule.name, schedule.definition, now, timetable.next(now), timetable.bounds)
     schedule.last_tick, schedule.next_tick = last, schedule.timetable.next(last)
     schedule.backend, schedule.handshakes, schedule.declared_at = backend, handshakes, now
 
@@ -165,7 +191,9 @@ def _renew(schedule: schedule_definition.Schedule, backend: Backend, now: int) -
     if schedule.declared_at is None or not backend.supports(Feature.SCHEDULE_DECLARATIONS):
         return False
     handshakes, schedule.declared_at = backend.handshakes, min(schedule.declared_at, now)
-    last = backend.admin.schedule_renew(schedule.name, schedule.definition, schedule.declared_at)
+    last = backend.admin.schedule_renew(
+        schedule.name, schedule.definition, schedule.declared_at, schedule.timetable.bounds
+    )
     schedule.handshakes = handshakes
     if last is None:
         return False
