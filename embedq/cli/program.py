@@ -243,12 +243,13 @@ schedules = LazyGroup(
         "list": _command("schedules.list_schedules", "List the schedules and their next runs."),
         "set": _command("schedules.set_schedule", "Create or change a schedule."),
         "run": _command("schedules.run", "Enqueue a scheduled job now."),
+        "backfill": _command("schedules.backfill", "Enqueue a scheduled job for past ticks."),
         "pause": _command("schedules.pause", "Pause a schedule."),
         "resume": _command("schedules.resume", "Resume a schedule."),
         "remove": _command("schedules.remove", "Remove a schedule."),
     },
     name="schedules",
-    help="List, set, run, pause and remove job schedules.",
+    help="List, set, run, backfill, pause and remove job schedules.",
 )
 
 redaction = LazyGroup(

@@ -68,6 +68,7 @@ HOST_MODULES: Final = (
     "embedq.app.sidecar_launcher",
     "embedq.broker.admin",
     "embedq.broker.host",
+    "embedq.broker.jobs.backfill",
     "embedq.broker.jobs.dynamic_schedules",
     "embedq.broker.outbox",
     "embedq.ipc.host.database_router",

@@ -80,6 +80,7 @@ WRITES = {
     "jobs redrive {failed}": "",
     "schedules set weekly mail --every 7d": "weekly",
     "schedules run nightly": "",
+    "schedules backfill weekly --start 2020-01-01 --end 2020-01-08": "",
     "schedules pause weekly": "paused",
     "schedules resume weekly": "weekly",
     "schedules remove weekly": "removed",

@@ -462,6 +462,7 @@ def schedules(d):
     jobs.set_schedule("report", d.app.echo, every="1h")
     yield
     jobs.run_schedule("report")
+    jobs.backfill_schedule("report", 0, 3600)
     d.run("1h")
     jobs.pause_schedule("report")
     jobs.remove_schedule("report")

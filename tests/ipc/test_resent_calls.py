@@ -156,6 +156,10 @@ RECORDED = {
     "redaction_add": (lambda _: [[RULE]], lambda r, _: r.admin.redaction_clear()),
     "redaction_clear": (lambda _: [], lambda r, _: r.admin.redaction_add([RULE])),
     "remove_group": (lambda _: ORDERS, lambda r, _: r.admin.group(*ORDERS)),
+    "schedule_backfill": (
+        lambda r: [scheduled(r), 0, 10**11],
+        lambda r, call: r.admin.schedule_backfill(*call),
+    ),
     "schedule_pause": (
         lambda r: [scheduled(r), True],
         lambda r, _: r.admin.schedule_pause("s", paused=False),
@@ -283,7 +287,8 @@ def test_resent_call_does_not_undo_a_later_change(resender, method):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "method", ["purge", "job_run_now", "job_signal", "set_expiry", "stage_abort"]
+    "method",
+    ["purge", "job_run_now", "job_signal", "schedule_backfill", "set_expiry", "stage_abort"],
 )
 def test_postgres_records_the_result_in_the_same_commit(postgres_url, method):
     with closing(Hosts(postgres_url)) as hosts:

@@ -200,6 +200,8 @@ with Sandbox() as sandbox:
     assert (scheduled.queue_name, scheduled.priority) == ("mail", 9)
     failed.refresh()
     assert (failed.status, failed.attempts) == ("FAILED", 1)
+    assert broker.jobs.set_schedule("past", urgent, every="1h", args=[5], start=60, end=3660).ended
+    assert [each.result() for each in broker.jobs.backfill_schedule("past", 0, 9000)] == [5, 5]
 
 events, failures, tenant = [], [], contextvars.ContextVar("tenant")
 for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):

@@ -18,6 +18,7 @@ from embedq.broker.jobs.tasks import get_job
 from embedq.broker.put import BoundedPut, PutRequest, queue_full
 from embedq.broker.registry import declare_queue
 from embedq.errors import InvalidOption, ScheduleNotFound
+from embedq.message import Draft
 from embedq.storage.ops import DeleteSchedule, MarkJobQueue, Op, SaveSchedule
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import FINAL_STATES, ScheduleDefinition, ScheduleRecord
@@ -165,6 +166,13 @@ def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
     return previous.state != "queued" or previous.queue == record.definition.queue
 
 
+def tick_draft(name: str, definition: ScheduleDefinition, tick: int | None) -> Draft:
+    """Return the message that a schedule enqueues for a tick."""
+    draft = definition.message
+    headers = {**(draft.headers or {}), SCHEDULE_HEADER: name, TICK_HEADER: str(tick)}
+    return replace(draft, headers=headers)
+
+
 def schedule_not_found(name: str) -> ScheduleNotFound:
     """Return the error for an unknown schedule."""
     return ScheduleNotFound(
@@ -224,11 +232,7 @@ class ScheduleTask(Task):
 
     def build_call(self, definition: ScheduleDefinition) -> None:
         """Build the message to enqueue, creating its queue. Call it without the writer lock."""
-        draft = definition.message
-        headers = {SCHEDULE_HEADER: self._name, TICK_HEADER: str(self._tick)}
-        draft = replace(
-            draft, headers={**(draft.headers or {}), **headers}, dedup_key=self._dedup_key
-        )
+        draft = replace(tick_draft(self._name, definition, self._tick), dedup_key=self._dedup_key)
         queue = declare_queue(self._engine, definition.queue, {})
         self._request = PutRequest.from_drafts(self._engine, queue, [draft], 0)
 

@@ -125,6 +125,10 @@ class Timetable:
         """Return the first tick later than `after`, or None if there is none."""
         return next(self._after(after), None)
 
+    def between(self, start: int, end: int) -> Iterator[int]:
+        """Return the ticks from `start` to `end` inclusive, oldest first."""
+        return takewhile(lambda tick: tick <= end, self._after(start - 1))
+
     def latest(self, after: int, until: int, limit: int) -> list[int]:
         """Return the last `limit` ticks in (after, until], oldest first."""
         if self.bounds.end_ms is not None:

@@ -1,4 +1,4 @@
-"""The schedule commands `embedq schedules list`, `set`, `run`, `pause`, `resume` and `remove`."""
+"""The commands of `embedq schedules`."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from typing import Any, Final
 import click
 import msgspec
 
-from embedq.broker.jobs.bounds import make_bounds
+from embedq.broker.jobs.bounds import make_bounds, make_period
 from embedq.cli import database, output
 from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
 from embedq.cli.formatting import ABSENT, table, timestamp
 from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.cli.values import parse_time
+from embedq.clock import from_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.schedules.schedule_definition import make_definition
 from embedq.jobs.status import ScheduleStatus, schedule_status
+from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.support.printable import escape_controls
 
@@ -161,6 +163,61 @@ def run(common: GlobalOptions, name: str) -> None:
     with database.open_backend(common) as backend:
         job_id = backend.ids.encode(backend.admin.schedule_run(name, os.urandom(16).hex()))
     output.print_result({"schedule": name, "id": job_id}, job_id, as_json=common.json)
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--start", required=True, metavar="TIME", help=f"The earliest time of a tick: {_TIME_HELP}"
+)
+@click.option(
+    "--end",
+    required=True,
+    metavar="TIME",
+    help="The latest time of a tick. A date means 00:00 on that day.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="List the ticks in the schedule's time zone, and enqueue nothing.",
+)
+@with_global_options
+def backfill(common: GlobalOptions, name: str, start: str, end: str, *, dry_run: bool) -> None:
+    """Enqueue the job of schedule NAME for each tick in a past period, and print the ids.
+
+    All calls are stored, or none. The next run is not affected.
+    """
+    check_key(name, "schedule name")
+    start_ms, end_ms = make_period(parse_time(start, "--start"), parse_time(end, "--end"))
+    if dry_run:
+        field = "ticks"
+        lines = _local_ticks(common, name, start_ms, end_ms)
+    else:
+        field = "ids"
+        with database.open_backend(common) as backend:
+            seqs = backend.admin.schedule_backfill(name, start_ms, end_ms)
+            lines = [backend.ids.encode(seq) for seq in seqs]
+    if lines or common.json:
+        output.print_result(
+            {"schedule": name, field: lines}, "\n".join(lines), as_json=common.json
+        )
+    else:
+        output.note(f"schedule {name} has no ticks in this period", as_json=False)
+
+
+def _local_ticks(common: GlobalOptions, name: str, start_ms: int, end_ms: int) -> list[str]:
+    """Return the ticks of a backfill as ISO 8601 in the schedule's time zone."""
+    from embedq.broker.jobs.backfill import backfill_ticks  # noqa: PLC0415  # loads cronsim
+    from embedq.broker.jobs.schedules import schedule_not_found  # noqa: PLC0415  # lazy import
+    from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # loads cronsim
+
+    view = database.open_reader(common)
+    record = next((each for each in view.schedule_list() if each.name == name), None)
+    if record is None:
+        raise schedule_not_found(name)
+    ticks = backfill_ticks(record, start_ms, end_ms, view.now_ms(), LIMITS)
+    zone = Timetable.parse(record.definition.expression, record.definition.tz).zone
+    return [from_ms(tick).astimezone(zone).isoformat() for tick in ticks]
 
 
 @click.command()
