@@ -624,13 +624,24 @@ class Broker:
         The schedule runs while the broker is running. Each tick is enqueued once, however many
         processes declare the schedule.
 
+        A new schedule enqueues only the ticks after the moment at which it is stored, even with
+        a `start` in the past and `catch_up="all"`. Ticks that are missed later follow `catch_up`,
+        also if `end` has passed in the meantime. Changing `start` or `end` is a change of timing:
+        the schedule continues with its next tick, and drops the missed ones. A pause moves
+        neither of them.
+
+        An ended schedule stays listed until it is removed. It can still be run by hand or
+        backfilled, and a later `end` reactivates it.
+
         Args:
             cron: A cron expression such as "0 3 * * *".
-            every: A fixed interval, instead of `cron`.
+            every: A fixed interval, instead of `cron`. It counts from `start`, or else from the
+                Unix epoch, and does not follow daylight saving time.
             tz: The IANA time zone of `cron`.
-            start: The earliest time of a tick, as an aware datetime or a Unix timestamp. `every`
-                counts from it. Ticks before the schedule was first stored are not enqueued.
-            end: The latest time of a tick. It can be in the past.
+            start: The earliest time of a tick, as an aware datetime or a Unix timestamp. With
+                `cron`, it is itself a tick only if it matches.
+            end: The latest time of a tick. It can be in the past, but not before `start`. Unlike
+                `at=`, both can be more than a year ahead.
             catch_up: Which missed ticks to enqueue after downtime: the "latest", "all" (the last
                 1,000 at most), or with "skip" only one that is less than a minute late.
             overlap: With "skip", a tick is dropped while the previous run is unfinished.

@@ -3,11 +3,12 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import example, given, settings, strategies as st
 
 from embedq import Broker, current_job
 from embedq.testing import Sandbox
 
+SKIPPED_MIDNIGHT = datetime(2026, 9, 6, 4, tzinfo=UTC)
 #: A zone, and a time at which its clocks changed. cronsim mishandles changes that do not begin
 #: and end on a full local hour, so Australia/Lord_Howe and Pacific/Chatham are left out.
 CHANGES = [
@@ -16,7 +17,7 @@ CHANGES = [
     ("America/New_York", datetime(2026, 3, 8, 7, tzinfo=UTC)),
     ("America/New_York", datetime(2026, 11, 1, 6, tzinfo=UTC)),
     ("America/Santiago", datetime(2026, 4, 5, 3, tzinfo=UTC)),  # at midnight
-    ("America/Santiago", datetime(2026, 9, 6, 4, tzinfo=UTC)),
+    ("America/Santiago", SKIPPED_MIDNIGHT),
     ("America/St_Johns", datetime(2026, 3, 8, 5, 30, tzinfo=UTC)),  # 3.5 hours behind UTC
     ("America/St_Johns", datetime(2026, 11, 1, 4, 30, tzinfo=UTC)),
     ("Pacific/Apia", datetime(2011, 12, 30, 10, tzinfo=UTC)),  # by a day
@@ -51,6 +52,7 @@ def cases(draw):
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(cases(), st.booleans())
+@example(({"cron": "0 */20 0 * * 0", "tz": "America/Santiago"}, [SKIPPED_MIDNIGHT] * 2), True)
 def test_backfill_has_the_ticks_of_the_running_schedule(case, is_declared):
     options, (start, end) = case
     broker = Broker("q.db")

@@ -22,6 +22,8 @@ from embedq.storage.read.jobs import MISSED_AFTER_MS
 #: The number of missed ticks that `catch_up="all"` enqueues at most.
 CATCH_UP_MAX: Final = 1_000
 _INTERVAL_MIN_S: Final = 0.1
+#: How far `between` looks for the previous tick.
+_LOOKBACK_MS: Final = 2 * 86_400_000
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -127,7 +129,12 @@ class Timetable:
 
     def between(self, start: int, end: int) -> Iterator[int]:
         """Return the ticks from `start` to `end` inclusive, oldest first."""
-        return takewhile(lambda tick: tick <= end, self._after(start - 1))
+        # Continue from the previous tick, as a running schedule does. At a clock change, the
+        # result of cronsim can depend on where its search begins.
+        earlier = start - _LOOKBACK_MS
+        previous = max(self.latest(earlier, start - 1, 1), default=earlier)
+        ticks = takewhile(lambda tick: tick <= end, self._after(previous))
+        return (tick for tick in ticks if tick >= start)
 
     def latest(self, after: int, until: int, limit: int) -> list[int]:
         """Return the last `limit` ticks in (after, until], oldest first."""

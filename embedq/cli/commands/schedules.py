@@ -185,7 +185,8 @@ def run(common: GlobalOptions, name: str) -> None:
 def backfill(common: GlobalOptions, name: str, start: str, end: str, *, dry_run: bool) -> None:
     """Enqueue the job of schedule NAME for each tick in a past period, and print the ids.
 
-    All calls are stored, or none. The next run is not affected.
+    All calls are stored, or none. The next run is not affected. --dry-run applies the default
+    limits for the size of a batch, which can differ from those of the host.
     """
     check_key(name, "schedule name")
     start_ms, end_ms = make_period(parse_time(start, "--start"), parse_time(end, "--end"))
