@@ -92,7 +92,7 @@ def run_jobs(env):
         await_fault(process)
         exec(CANCEL, client)
         wait_until(Path("caught").exists)
-        assert client["handle"].status().state == "cancelled"
+        assert client["handles"][1].status().state == "cancelled"
         fault.write_text(ENDLESS)
         exec(ENQUEUE, client)
         os.kill(await_fault(process), signal.SIGTERM)
@@ -105,7 +105,7 @@ def run_jobs(env):
         assert "JVM of spark-submit has exited" in Path("etl.log").read_text()
     fault.write_text(OUT_OF_MEMORY)
     with worker([sys.executable, "etl.py"], env):
-        total = client["handle"].result(2 * WAIT_S)
+        total = sum(handle.result(2 * WAIT_S) for handle in client["handles"])
         night = sys.modules["etl"].broker.jobs.run_schedule("nightly").result(WAIT_S)
         assert Path("exit code").read_text() == "52"  # Spark's code for an OutOfMemoryError
     return total, night
