@@ -13,6 +13,7 @@ from embedq import Broker, UnsupportedOption
 from embedq.clock import VirtualClock
 from embedq.ipc.runtime_dir import find_host
 from tests import processes, released
+from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of
 
@@ -25,7 +26,7 @@ FORMAT_5 = released.since("0.5.0")
 
 @contextmanager
 def worker(path, env=None, role="host"):
-    """Run `PROGRAM`. Yield a function that sends it a line and returns the schedules' names."""
+    """Run `PROGRAM`, and yield its process when it is ready."""
     with subprocess.Popen(
         [sys.executable, PROGRAM, path, role],
         cwd=path.parent,
@@ -33,15 +34,21 @@ def worker(path, env=None, role="host"):
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
+        start_new_session=True,
     ) as process:
         assert line_of(process).strip() == "ready"
         wait_until(lambda: find_host(path))
+        yield process
 
-        def call(line):
-            print(line, file=process.stdin, flush=True)
-            return line_of(process).split()
 
-        yield call
+def call_jobs(process, line):
+    """Make a worker call a method of `broker.jobs`, and return the names of its schedules."""
+    print(line, file=process.stdin, flush=True)
+    return line_of(process).split()
+
+
+def sent_methods(requests):
+    return [getattr(each.frame, "verb", "") for each in [*requests._pending.values()] if each.sent]
 
 
 @pytest.fixture
@@ -77,14 +84,19 @@ def test_older_host_refuses_bounds_and_backfills(path, client, release_envs, bou
         client.stop()
 
 
-def test_call_that_waits_through_a_failover_is_refused(path, client, release_envs):
+@needs("SIGSTOP")
+def test_call_that_is_resent_to_an_older_host_is_refused(path, client, release_envs):
     job = client.job(abs, name="work")
     with ThreadPoolExecutor() as pool:
-        with worker(path):
+        with worker(path) as process:
             client.jobs.set_schedule("s", job, "@yearly", args=[1])
-        wait_until(lambda: client.backend.host_pid is None)
-        call = pool.submit(client.jobs.set_schedule, "s", job, "@daily", args=[1], end=0)
-        wait_until(call.running)
+            requests = client.backend._connection._requests
+            processes.suspend(process)
+            try:
+                call = pool.submit(client.jobs.set_schedule, "s", job, "@daily", args=[1], end=0)
+                wait_until(lambda: "schedule_set" in sent_methods(requests))
+            finally:
+                processes.kill(process)
         with worker(path, release_envs["0.9.0"]):
             assert refused_feature(lambda: call.result(TIMEOUT_S)) == "schedule_bounds"
             assert client.jobs.get_schedule("s").expression == "0 0 1 1 *"
@@ -130,10 +142,10 @@ def test_older_host_neither_runs_nor_changes_a_stored_schedule(path, release_env
         broker.jobs.set_schedule("b", job, "0 9 * * *", end=end, **options)
         broker.schedule("0 9 * * *", name="c", start=START, end=end, **options)(job)
         broker.jobs.schedules()
-    with worker(path, release_envs[release]) as call:
+    with worker(path, release_envs[release]) as process:
         for name in "abc":
             for method in ("pause_schedule", "resume_schedule", "run_schedule"):
-                assert call(f"{method} {name}") == ["a", "b", "c"]
+                assert call_jobs(process, f"{method} {name}") == ["a", "b", "c"]
     try:
         assert len(broker.jobs.list()) == 3  # those of run_schedule
         bounds = [(each.start, each.end) for each in broker.jobs.schedules()]
@@ -154,8 +166,8 @@ def test_older_client_and_command_list_the_schedules_of_a_new_host(path, release
     env = release_envs[release]
     with Broker(path) as host:
         host.jobs.set_schedule("s", host.job(abs, name="work"), "@daily", args=[1], end=START)
-        with worker(path, env, "client") as call:
-            assert call("schedules") == ["s"]
+        with worker(path, env, "client") as process:
+            assert call_jobs(process, "schedules") == ["s"]
         command = [sys.executable, "-m", "embedq", "--db", path, "schedules", "list"]
         done = processes.run(command, cwd=path.parent, env=env, capture_output=True, text=True)
     assert "0 0 * * * until 2020-01-01T09:00:00Z" in done.stdout
