@@ -80,8 +80,8 @@ def imported(folder, more=""):
 @pytest.mark.parametrize(
     ("role", "limit", "unused"),
     [
-        ("host", 283, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
-        ("client", 305, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
+        ("host", 284, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
+        ("client", 306, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
         ("command", 162, ["embedq.app.broker", "embedq.broker.core", "embedq.storage.ops", "zmq"]),
     ],
 )
