@@ -641,7 +641,7 @@ class Broker:
             start: The earliest time of a tick, as an aware datetime or a Unix timestamp. With
                 `cron`, it is itself a tick only if it matches.
             end: The latest time of a tick. It can be in the past, but not before `start`. Unlike
-                `at=`, both can be more than a year ahead.
+                `at=`, both can be more than a year ahead. Both are rounded to milliseconds.
             catch_up: Which missed ticks to enqueue after downtime: the "latest", "all" (the last
                 1,000 at most), or with "skip" only one that is less than a minute late.
             overlap: With "skip", a tick is dropped while the previous run is unfinished.

@@ -166,7 +166,7 @@ async def arun_claim(request: ClaimRequest, waiter: LoopWaiter | None) -> list[L
             return leases
         if request.claim.needs_refill is not None:
             await _in_executor(
-                refill_index, engine, group, request.claim.needs_refill, request.limit
+                refill_index, engine, group, request.claim.needs_refill, request.claim.refill_limit
             )
         elif request.claim.enqueued and waiter is not None:
             woken = await _await_until(engine, group.waiters, waiter, request.deadline)

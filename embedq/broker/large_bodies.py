@@ -1,27 +1,24 @@
-"""Limits on the bytes of a claim, once a queue has delivered a large body.
+"""The limit on the bytes of a client's claim, once its queue has delivered a large body.
 
-A claim for a client then has at most four large bodies, or 4 MiB of them if that is more. The
-sizes are only known after the messages have been leased, so the claim releases any excess. To make
-that rare, the number of messages that a group may lease at once follows its recent bodies.
+Such a claim has at most 4 MiB of bodies, in which none counts for more than 1 MiB. It reads the
+sizes before it leases anything, so the messages that it leaves out remain available to other
+calls.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
-from embedq.broker.state import UNLIMITED_CLAIM, GroupState, Lease
+from embedq.broker.core import Core
+from embedq.broker.state import UNLIMITED_CLAIM, GroupState
+from embedq.storage.read import queries
 
 #: A larger body is read outside the writer lock, so that it does not delay other calls.
 LARGE_BODY_BYTES: Final = 64 * 1024
-#: This many messages always fit in a claim.
-MIN_CLAIM: Final = 4
 _CLAIM_BYTES: Final = 4 << 20
-_MAX_COUNTED_BYTES: Final = _CLAIM_BYTES // MIN_CLAIM
-
-
-def _counted_bytes(size: int) -> int:
-    return min(size, _MAX_COUNTED_BYTES) if size > LARGE_BODY_BYTES else 0
+#: This many messages always fit in a claim.
+_MIN_MESSAGES: Final = 4
 
 
 def count_fitting(sizes: Iterable[int]) -> int:
@@ -29,16 +26,28 @@ def count_fitting(sizes: Iterable[int]) -> int:
     count = 0
     total = 0
     for size in sizes:
-        total += _counted_bytes(size)
+        total += min(size, _CLAIM_BYTES // _MIN_MESSAGES)
         if total > _CLAIM_BYTES:
             break
         count += 1
     return count
 
 
-def adjust_claim_limit(group: GroupState, leases: Sequence[Lease]) -> None:
-    """Set the limit of the group's next claim from the messages of this one. Needs no lock."""
-    limit = min(2 * group.claim_limit, UNLIMITED_CLAIM)
-    if total := sum([_counted_bytes(len(lease.message.body)) for lease in leases]):
-        limit = min(limit, _CLAIM_BYTES * len(leases) // total)
-    group.claim_limit = limit
+def candidate_limit(group: GroupState) -> int:
+    """Return how many messages a claim should examine. Requires the writer lock."""
+    # A message that was released to the tail would lose its place if the claim left it out.
+    return _MIN_MESSAGES if group.index.tail.heap else group.claim_limit
+
+
+def excess_of(engine: Core, group: GroupState, seqs: list[int]) -> list[int]:
+    """Return the last `seqs`, which do not fit in one claim. Requires the writer lock."""
+    if len(seqs) <= _MIN_MESSAGES:
+        return []
+    sizes = engine.store.query(lambda db: queries.body_sizes(db, seqs))
+    count = count_fitting(sizes.get(seq, 0) for seq in seqs)
+    # Otherwise every claim of a few large bodies could examine thousands of messages.
+    if count < len(seqs):
+        group.claim_limit = 2 * count
+    else:
+        group.claim_limit = min(2 * group.claim_limit, UNLIMITED_CLAIM)
+    return seqs[count:]

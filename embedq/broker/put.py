@@ -17,7 +17,7 @@ from embedq.broker import debounce
 from embedq.broker.claim import abandon_wait, wait_until
 from embedq.broker.core import Core
 from embedq.broker.encoding import row_from_draft
-from embedq.broker.large_bodies import LARGE_BODY_BYTES, adjust_claim_limit, count_fitting
+from embedq.broker.large_bodies import LARGE_BODY_BYTES, count_fitting
 from embedq.broker.purge import DropOldestTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import ClaimOptions, GroupState, Lease, QueueState, Waiter
@@ -102,8 +102,6 @@ class Handoff:
                 continue
             if max([len(lease.message.body) for lease in leases]) > LARGE_BODY_BYTES:
                 group.queue.has_large_bodies = True
-            if group.queue.has_large_bodies:
-                adjust_claim_limit(group, leases)
             # Recovery from an interruption keeps every registered lease, so the waiter must have
             # the leases before they are registered.
             waiter.handoff = leases

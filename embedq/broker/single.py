@@ -56,7 +56,6 @@ class ClaimOneTask(ClaimTask):
         self.size = 64
         self.gate = self.error = self.done = self._start = self._withhold = None
         self.leases = []
-        self.limit_bytes = False
         self._engine = engine
         self._group = group
 

@@ -24,6 +24,7 @@ import msgspec
 from embedq.broker.claim import ClaimTask
 from embedq.broker.core import Core
 from embedq.broker.encoding import checksum
+from embedq.broker.large_bodies import excess_of
 from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, KeyTail
 from embedq.storage.ops import Ack, Op, Release, Start
@@ -72,6 +73,9 @@ class LeaseSuccessorsTask(ClaimTask):
                     found[each] = Entry(key=group.leases[seq].key)
                     group.has_successors = True
                     group.leased_by_key = None
+        if self._checks_sizes:
+            for seq in excess_of(engine, group, list(found)):
+                del found[seq]
         group.index.discard_many(list(found))  # those that were delayed may still be dormant
         return self._start_deliveries([], list(found.items()), engine.now_ms())
 

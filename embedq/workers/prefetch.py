@@ -116,6 +116,7 @@ class Prefetcher:
         delay_s = MIN_BACKOFF_S
         while not self._closed and not self.tracker.open():
             self._wakeup.wait(delay_s)
+            self._wakeup.clear()
             delay_s = min(2 * delay_s, MAX_BACKOFF_S)
 
     def _run(self) -> None:

@@ -126,8 +126,6 @@ def test_claim_that_a_killed_host_has_committed(location, monkeypatch, repetitio
             complete(connection, n, response)
 
     monkeypatch.setattr(Connection, "_complete", lose_response)
-    # The calling thread leaves its response to the connection thread.
-    monkeypatch.setattr("embedq.ipc.client.connection._only_response", lambda *_: None)
     with Popen([sys.executable, "-c", program, location], stdin=PIPE, stdout=PIPE) as host:
         host.stdout.readline()
         with Broker(location) as broker:

@@ -131,8 +131,8 @@ def probe(monkeypatch):
 
 @pytest.fixture
 def client(location, monkeypatch):
-    """A client broker, whose claims the host limits as if the queue still had large bodies."""
-    monkeypatch.setattr("embedq.broker.large_bodies.UNLIMITED_CLAIM", 4)
+    """A client broker, whose claims the host limits as if all bodies were large."""
+    monkeypatch.setattr("embedq.broker.large_bodies._CLAIM_BYTES", 4)
     with Broker(location, durability="normal"), Broker(location, role="client") as client:
         client.queue(QUEUE).put(bytes(LARGE_BODY_BYTES + 1))
         client.queue(QUEUE).get().ack()

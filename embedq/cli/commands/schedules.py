@@ -24,7 +24,8 @@ from embedq.names import check_key
 from embedq.support.printable import escape_controls
 
 _TIME_HELP: Final = (
-    "ISO 8601 such as 2027-01-31T08:00 (local time unless a zone is given), or a Unix timestamp."
+    "ISO 8601 such as 2027-01-31T08:00+01:00, or a Unix timestamp. A time without an offset is in "
+    "the time zone of this machine, not in that of the schedule."
 )
 
 

@@ -1,4 +1,4 @@
-"""Puts, claims and settlements that use the socket on the calling thread."""
+"""Puts and settlements that use the socket on the calling thread."""
 
 import select
 import threading
@@ -78,23 +78,24 @@ def test_uncontended_requests_bypass_the_connection_thread(client, monkeypatch):
     assert len(dispatched) < 20
 
 
-@pytest.mark.slow
-@socket_only
-def test_get_of_a_ready_message_needs_no_thread_or_task(client, monkeypatch):
-    engine, dispatched, dispatch = client.engine, [], Connection._dispatch
-    engine.put_many(client.queue, [b"x"] * 41)
-    engine.wait_claim(client.group)
-    wait_until_idle(client)
-    monkeypatch.setattr(Connection, "_dispatch", lambda *a: (dispatched.append(a), dispatch(*a)))
+def test_get_leaves_the_socket_to_the_connection_thread(client, monkeypatch):
+    """Otherwise a signal handler that raises would cause reconnects, which fail other calls."""
+    client.engine.put_many(client.queue, [b"x"] * 2)
+    monkeypatch.setattr(Connection, "_run_inline", None)
+    for timeout in (0, None):
+        assert len(client.engine.wait_claim(client.group, 1, timeout)) == 1
+
+
+def test_get_of_a_ready_message_needs_no_task_in_the_host(client, monkeypatch):
+    client.engine.put_many(client.queue, [b"x"] * 3)
+    client.engine.wait_claim(client.group)
     monkeypatch.setattr(RequestHandler, "_claim_alone", None)
-    for timeout in [0, None] * 20:
-        assert len(engine.wait_claim(client.group, 1, timeout)) == 1
-    assert len(dispatched) < 20
+    for timeout in (0, None):
+        assert len(client.engine.wait_claim(client.group, 1, timeout)) == 1
 
 
-@pytest.mark.parametrize("settles", [False, True])
 @socket_only
-def test_claim_that_is_interrupted_after_its_send_runs_once(client, monkeypatch, settles):
+def test_claim_that_is_interrupted_after_its_send_runs_once(client, monkeypatch):
     def interrupt(dealer):
         wait_until(dealer.is_ready)  # the host has responded, so it would run a copy again
         raise KeyboardInterrupt
@@ -107,7 +108,7 @@ def test_claim_that_is_interrupted_after_its_send_runs_once(client, monkeypatch,
         for _ in range(100):
             pairs = [(lease, ACK) for lease in held]
             wait_until_idle(client)
-            held = engine.settle_and_claim(client.group, pairs if settles else ()).leases
+            held = engine.settle_and_claim(client.group, pairs).leases
     wait_until(lambda: not engine._connection._requests)
     rest = engine.wait_claim(client.group, 200)
     assert {lease.attempt for lease in rest} == {1}
@@ -291,6 +292,7 @@ def test_interruption_at_any_point_gives_a_waiting_consumer_one_message(
     monkeypatch.setattr(connection, "_on_welcome", before_resend)
     for _ in range(10):  # the points depend on the timing, so one pass may miss the read
         assert sum(1 for _ in takewhile(interrupt, interruptions())) > 30
-        if reconnects or host.route == "database":  # no call borrows a link
+        # A `get` never borrows the socket, and no call borrows a link.
+        if reconnects or call == "get_many" or host.route == "database":
             return
     pytest.fail("no interruption caused a reconnect")
