@@ -215,8 +215,8 @@ def test_messages_at_the_tail_keep_their_order():
         leases.reverse()
         for lease in leases:
             engine.settle([(lease, RELEASED_TO_TAIL)])
+        seqs = [lease.seq for lease in engine.claim(group, 2)]
         later = engine.put_many(queue, [SMALL] * 20)
-        seqs = []
         while claimed := engine.settle_and_claim(group, (), 100, limit_bytes=True).leases:
             seqs += [lease.seq for lease in claimed]
         assert seqs == [lease.seq for lease in leases] + list(later)

@@ -227,6 +227,31 @@ def test_last_tick_of_old_code_does_not_end_an_extended_schedule(idle, path, clo
         new.stop()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "timing",
+    [{"every": "1h", "end": PAST}, {"cron": "* 2 * 3 0#2", "tz": "America/New_York"}],
+    ids=["ended", "never matches"],
+)
+def test_latest_declaration_prevails_after_a_failover_without_a_next_tick(path, timing):
+    old = Broker(path, role="client")
+    new = Broker(path, role="client")
+    declare(old, every="1h")
+    declare(new, **timing)
+    try:
+        for _ in ("first host", "next host"):
+            with Broker(path, role="host") as host:
+                host.wait_until_served()
+                for client in (old, new):
+                    client.stats()  # waits for the connection
+                    run_due(client)
+                status = host.jobs.get_schedule("s")
+                assert (status.next_run, status.end) == (None, timing.get("end"))
+    finally:
+        old.stop()
+        new.stop()
+
+
 @pytest.mark.parametrize(
     ("bounds", "suffix"),
     [
