@@ -35,8 +35,10 @@ def count_fitting(sizes: Iterable[int]) -> int:
 
 def candidate_limit(group: GroupState) -> int:
     """Return how many messages a claim should examine. Requires the writer lock."""
-    # A message that was released to the tail would lose its place if the claim left it out.
-    return _MIN_MESSAGES if group.index.tail.heap else group.claim_limit
+    index = group.index
+    if index.tail.heap or (index.limiter is not None and index.limiter.holds_tail):
+        return _MIN_MESSAGES  # a message at the tail would lose its place if it were put back
+    return group.claim_limit
 
 
 def excess_of(engine: Core, group: GroupState, seqs: list[int]) -> list[int]:

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from embedq import Broker, Limits
 from embedq.broker.dispositions import RELEASED_TO_TAIL
 from embedq.broker.host import open_engine
+from embedq.broker.limits.options import parse_limits
 from embedq.broker.state import Waiters
 from embedq.cli.program import program
 from embedq.storage.ops import Start
@@ -220,3 +221,16 @@ def test_messages_at_the_tail_keep_their_order():
         while claimed := engine.settle_and_claim(group, (), 100, limit_bytes=True).leases:
             seqs += [lease.seq for lease in claimed]
         assert seqs == [lease.seq for lease in leases] + list(later)
+
+
+def test_messages_at_the_tail_of_a_fair_group_keep_their_order():
+    with open_engine(":memory:") as engine:
+        queue = engine.queue("rows")
+        group = engine.group(queue)
+        engine.admin.set_limits("rows", "default", parse_limits(fair=True, key_header="tenant"))
+        stored = list(engine.put_many(queue, [bytes(MIB)] * 14))
+        engine.settle([(lease, RELEASED_TO_TAIL) for lease in engine.claim(group, 4)])
+        seqs = []
+        while claimed := engine.settle_and_claim(group, (), 100, limit_bytes=True).leases:
+            seqs += [lease.seq for lease in claimed]
+        assert seqs == stored[4:] + stored[:4]

@@ -85,6 +85,8 @@ class Limiter:
         self._running: dict[int, tuple[Scope, str]] = {}
         #: The monotonic and wall-clock times at which leased messages were counted against a rate.
         self._charged_at: dict[int, tuple[int, int]] = {}
+        #: The messages that the backlogs have taken from the tail. Some may have been delivered.
+        self._from_tail: set[int] = set()
         #: The ranks at which leased messages were taken, and those of them that will not start.
         self._taken_at: dict[int, int] = {}
         self._unstarted: set[int] = set()
@@ -254,6 +256,11 @@ class Limiter:
             for scope in self._scopes.values():
                 for ranks in (*scope.backlogs.values(), scope.unknown.ranks()):
                     yield from filter(self._is_waiting, (rank & SEQ_MASK for rank in ranks))
+
+    @property
+    def holds_tail(self) -> bool:
+        """Whether the backlogs may hold a message that was released to the tail."""
+        return not self._index.entries.keys().isdisjoint(self._from_tail)
 
     @property
     def needs_keys(self) -> bool:
@@ -462,6 +469,8 @@ class Limiter:
                 scope.discard(self._discarded)
             self._discarded = set()
         index.entries.update(moved)
+        self._from_tail = {n for n in self._from_tail if n in index.entries and n not in moved}
+        self._from_tail.update(places.keys() & moved.keys())
         self._scanned += len(moved)
         for seq, scope, key in self._classify(list(moved)):
             rank = rank_of(moved[seq].priority, places.get(seq, seq), seq)
