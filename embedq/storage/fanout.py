@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from embedq.lifecycle import FINAL
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.database import Connection
@@ -10,7 +11,7 @@ from embedq.storage.database import Connection
 _MIN_GROUPS = 32
 _IS_UNSETTLED = (
     "SELECT 1 FROM consumer_group g WHERE g.id=? AND g.floor<? AND NOT EXISTS "
-    "(SELECT 1 FROM delivery d WHERE d.seq=? AND d.grp=g.id AND d.outcome>=10)"
+    f"(SELECT 1 FROM delivery d WHERE d.seq=? AND d.grp=g.id AND d.outcome>={FINAL:d})"
 )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
+from embedq.lifecycle import FINAL
 from embedq.storage.dialect import (
     META_BLOB,
     META_TEXT,
@@ -84,7 +85,7 @@ def is_in(tables: Iterable[str], seq: str) -> str:
 
 def settled_by(group: str) -> str:
     """Return the condition that a delivery to `group` has settled the row of `msg`."""
-    return exists(f"delivery d WHERE d.seq=msg.seq AND d.grp={group} AND d.outcome>=10")
+    return exists(f"delivery d WHERE d.seq=msg.seq AND d.grp={group} AND d.outcome>={FINAL:d}")
 
 
 _UNSETTLED_GROUP = f"g.queue=msg.queue AND g.floor<msg.seq AND NOT {settled_by('g.id')}"
@@ -96,7 +97,17 @@ _IS_ORPHANED = f"NOT {exists('msg WHERE msg.seq=delivery.seq')}"
 @cache
 def delete_orphaned_deliveries(size: int) -> str:
     """Delete the deliveries of the given seqs whose message no longer exists."""
-    return f"DELETE FROM delivery WHERE seq IN ({placeholders(size)}) AND {_IS_ORPHANED}"
+    return f"DELETE {_orphaned_deliveries(size)}"
+
+
+@cache
+def select_orphaned_deliveries(size: int) -> str:
+    """Read the seq, group and closing number of deliveries whose message no longer exists."""
+    return f"SELECT seq,grp,closed {_orphaned_deliveries(size)}"
+
+
+def _orphaned_deliveries(size: int) -> str:
+    return f"FROM delivery WHERE seq IN ({placeholders(size)}) AND {_IS_ORPHANED}"
 
 
 COLLECT_MESSAGES = (
@@ -227,7 +238,7 @@ TALLY_FLOOR = f"SELECT count(*) FROM msg {NOT_INDEXED} WHERE seq>? AND seq<=? AN
 TALLY_SETTLED = (
     f"SELECT d.grp,count(*) FROM delivery d {lookup('msg', 'msg.seq=d.seq')} "
     "JOIN consumer_group g ON g.id=d.grp "
-    "WHERE d.seq>? AND d.seq<=? AND d.outcome>=10 AND d.seq>g.floor GROUP BY d.grp"
+    f"WHERE d.seq>? AND d.seq<=? AND d.outcome>={FINAL:d} AND d.seq>g.floor GROUP BY d.grp"
 )
 
 # -------------------------------------------------------------------------- catalogue
@@ -307,7 +318,7 @@ SINK_NEWEST = (
 
 
 _SETTLED_BY_GROUP = (
-    "EXISTS (SELECT 1 FROM delivery d WHERE d.seq=m.seq AND d.grp=g.id AND d.outcome>=10)"
+    f"EXISTS (SELECT 1 FROM delivery d WHERE d.seq=m.seq AND d.grp=g.id AND d.outcome>={FINAL:d})"
 )
 #: Find groups whose floor has passed messages that they never received, which happens when two
 #: hosts write to one file. Such a group has more messages below its floor than its saved `settled`
@@ -317,7 +328,7 @@ STRANDED = f"""
 SELECT id, name, queue, min(skipped, skipped + :clean * recorded - settled) AS stranded, first
 FROM (
   SELECT g.id, g.name, q.name AS queue, g.settled, count(*) AS skipped, min(m.seq) AS first,
-    (SELECT count(DISTINCT seq) FROM delivery WHERE grp=g.id AND outcome>=10) AS recorded
+    (SELECT count(DISTINCT seq) FROM delivery WHERE grp=g.id AND outcome>={FINAL:d}) AS recorded
   FROM consumer_group g JOIN queue q ON q.id=g.queue
   CROSS JOIN msg m ON m.queue=g.queue AND m.seq<=g.floor
   WHERE NOT EXISTS (SELECT 1 FROM meta WHERE key='{HELD}'||g.id) AND NOT {_SETTLED_BY_GROUP}

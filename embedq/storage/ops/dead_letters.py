@@ -37,7 +37,8 @@ DEAD_ADD = (
     f"VALUES (?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?){RETURNING_ID}"
 )
 CLOSE_DEAD = (
-    "UPDATE delivery SET ended=?,outcome=11,error=?,closed=? WHERE seq=? AND grp=? AND attempt=?"
+    f"UPDATE delivery SET ended=?,outcome={Outcome.DEAD:d},error=?,closed=? "
+    "WHERE seq=? AND grp=? AND attempt=?"
 )
 _settle_undelivered = partial(
     replace,

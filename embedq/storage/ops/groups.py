@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import msgspec
 
+from embedq.lifecycle import FINAL
 from embedq.storage import dialect, statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NO_LIMIT, NOT_INDEXED, RETURNING_ID, among
@@ -148,7 +149,7 @@ class MarkAttemptLimits(Op, msgspec.Struct):
 
 SET_FLOOR = "UPDATE consumer_group SET floor=? WHERE id=?"
 _IN_WINDOW = "seq>:after AND seq<=:upto AND +grp=:grp"
-_SETTLED = f"FROM delivery WHERE {_IN_WINDOW} AND seq>:floor AND outcome>=10"
+_SETTLED = f"FROM delivery WHERE {_IN_WINDOW} AND seq>:floor AND outcome>={FINAL:d}"
 GROUP_REWIND = (
     f"DELETE FROM delivery WHERE {_IN_WINDOW} AND (seq<=:floor OR seq IN (SELECT seq {_SETTLED}))"
 )
@@ -197,7 +198,7 @@ def group_mark(db: Connection, group: int, prefix: str) -> int:
 
 
 _IN_SPAN = f"FROM msg {NOT_INDEXED} WHERE seq>:after AND seq<=:upto AND queue=:queue"
-_SETTLED_AT = "(SELECT max(ended) FROM delivery d WHERE d.seq=msg.seq AND d.outcome>=10)"
+_SETTLED_AT = f"(SELECT max(ended) FROM delivery d WHERE d.seq=msg.seq AND d.outcome>={FINAL:d})"
 _WAS_WAITING = f"seq<=:skipped AND (coalesce({_SETTLED_AT},:at)>=:at OR {sql.AWAITED})"
 _EXCLUDE_OTHERS = dialect.replace(
     "delivery",

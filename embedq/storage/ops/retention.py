@@ -40,7 +40,7 @@ class PruneSettled(Op, msgspec.Struct):
 @cache
 def delete_retired(size: int) -> str:
     """Delete messages that every group settled before a time. Parameters: seqs, then the time."""
-    recent = "delivery d WHERE d.seq=msg.seq AND d.outcome>=10 AND d.closed IS NOT NULL"
+    recent = f"delivery d WHERE d.seq=msg.seq AND d.outcome>={FINAL:d} AND d.closed IS NOT NULL"
     return (
         f"DELETE FROM msg WHERE seq IN ({placeholders(size)}) AND NOT {UNSETTLED} "
         f"AND NOT {exists(f'{recent} AND d.ended>=?')}"
@@ -106,15 +106,9 @@ class PruneRetained(Op, msgspec.Struct):
             self.removed += deleted
 
 
-@cache
-def select_orphaned_deliveries(size: int) -> str:
-    """Read the seq, group and closing number of deliveries whose message was deleted."""
-    return sql.delete_orphaned_deliveries(size).replace("DELETE", "SELECT seq,grp,closed")
-
-
 def _record_pruned(tx: Transaction, queue: int, seqs: list[int]) -> None:
     """Save the highest positions that retention deleted, so that scans can detect a gap."""
-    rows = tx.execute(select_orphaned_deliveries(len(seqs)), seqs).fetchall()
+    rows = tx.execute(sql.select_orphaned_deliveries(len(seqs)), seqs).fetchall()
     highest = {f"deleted:messages:{queue}": max(row[0] for row in rows)}
     for _, group, closed in rows:
         if closed is not None:
@@ -123,12 +117,13 @@ def _record_pruned(tx: Transaction, queue: int, seqs: list[int]) -> None:
     tx.connection.executemany(sql.META_RAISE, highest.items())
 
 
-PRUNE_SCANNED = (
-    "DELETE FROM msg WHERE queue=? AND seq>? AND seq<=? AND put_at<? "
+_EXPIRED_SCANNED = (
+    "FROM msg WHERE queue=? AND seq>? AND seq<=? AND put_at<? "
     f"AND NOT {exists('delivery d WHERE d.seq=msg.seq')} "
     f"AND EXISTS (SELECT 1 FROM consumer_group g WHERE g.queue=msg.queue) AND NOT {UNSETTLED}"
 )
-LAST_SCANNED = PRUNE_SCANNED.replace("DELETE", "SELECT max(seq)")
+PRUNE_SCANNED = f"DELETE {_EXPIRED_SCANNED}"
+LAST_SCANNED = f"SELECT max(seq) {_EXPIRED_SCANNED}"
 
 
 class PruneScanned(Op, msgspec.Struct):
