@@ -26,6 +26,7 @@ from embedq.jobs.workflows.call_digest import calls_differ, digest_calls
 from embedq.jobs.workflows.children import checked_calls, child_results, stored_children
 from embedq.jobs.workflows.concurrency import finish_steps
 from embedq.jobs.workflows.continuation import continuation
+from embedq.jobs.workflows.mismatches import has_calls
 from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.limits import LIMITS
 from embedq.names import check_key
@@ -45,7 +46,7 @@ class _Wait(NamedTuple, Generic[T]):
     request: WaitRequest
     outcome: Callable[[WaitRecord], T]
     children: Callable[[], Children] = Children
-    differs: Callable[[str], bool] = bool
+    differs: Callable[[str], bool] = has_calls
 
 
 @overload
@@ -279,7 +280,11 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
     waits = None if context is None else context.used_waits
     if waits is None or not waits.replay_sleep(name):
         waits = _current_waits("sleep")
-        _enter(waits, _Wait(_sleep_request(waits, name, duration, until), bool))
+        _enter(waits, _Wait(_sleep_request(waits, name, duration, until), _sleep_outcome))
+
+
+def _sleep_outcome(_wait: WaitRecord) -> None:
+    """Return nothing, because a sleep has no result."""
 
 
 def _sleep_request(
@@ -397,7 +402,7 @@ async def asleep(
     """Async variant of `sleep`."""
     waits = _current_waits("sleep")
     if not (current_job().is_main_task() and waits.replay_sleep(name)):
-        await _aenter(_Wait(_sleep_request(waits, name, duration, until), bool))
+        await _aenter(_Wait(_sleep_request(waits, name, duration, until), _sleep_outcome))
 
 
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:

@@ -18,6 +18,11 @@ _OTHER_CALLS_HINT: Final = (
 )
 
 
+def has_calls(digest: str) -> bool:
+    """Return whether a stored wait has calls. It then differs from a wait that has none."""
+    return bool(digest)
+
+
 def mismatch(
     request: WaitRequest, wait: WaitRecord, differs: Callable[[str], bool]
 ) -> UsageError | None:
