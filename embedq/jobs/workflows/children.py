@@ -178,7 +178,7 @@ def _child_error(waits: Waits, wait: WaitRecord, job: str, seq: int, data: bytes
     if isinstance(error, JobFailed):
         failed = f"{wait.failed} of {wait.total} calls of gather {wait.name!r} did not succeed"
         if wait.signals is not None:
-            failed = f"this call has ended first {wait.name!r}"
+            failed = f"this call was the first to end in first({wait.name!r})"
         error.hint = (
             f"{failed}; if the parent has failed too, fix the cause, then repeat "
             f"{'them' if wait.signals is None else 'it'} with "

@@ -45,8 +45,8 @@ def mismatch(
         )
     if request.signals is not None and wait.signal not in {None, *request.signals}:
         return UsageError(
-            f"the signal {wait.signal!r} has ended first {request.name!r} in an earlier run of "
-            "this job, but is no longer among its signals",
+            f"the signal {wait.signal!r} was the first to arrive in first({request.name!r}) in an "
+            "earlier run of this job, but is no longer among its signals",
             hint="restore the signal or rename the step, then redrive the job",
         )
     return None
