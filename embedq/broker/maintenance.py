@@ -362,15 +362,15 @@ class Maintenance:
     def _save_or_compact(self) -> None:
         """Periodically save the counts; release free pages unless the host is busy."""
         engine = self._engine
-        activity, now = (engine.writer.groups, engine.store.last_seq), engine.monotonic()
+        activity, now = (engine.writer.commits, engine.store.last_seq), engine.monotonic()
         recent = sum(activity) - sum(self._last_activity)
         if now - self._saved_at >= _SAVE_EVERY_S and activity != self._saved_activity:
             self._saved_at = now
             run_batches(engine, self._save_counts())
-            self._saved_activity = (engine.writer.groups, engine.store.last_seq)
+            self._saved_activity = (engine.writer.commits, engine.store.last_seq)
         elif recent <= _LIGHT_ACTIVITY and self._last_activity != (-1, -1):
             self._release_pages(idle=not recent)
-        self._last_activity = (engine.writer.groups, engine.store.last_seq)
+        self._last_activity = (engine.writer.commits, engine.store.last_seq)
 
     def _release_pages(self, *, idle: bool) -> None:
         engine = self._engine

@@ -346,7 +346,7 @@ class WorkerHandle:
             killed_for,
             timeout_s=timeout_s if timed_out else 0.0,
             delays_s=(delay_s,) if timed_out else (),
-            in_order=was_stopped or was_replaced or killed_for == KILLED_FOR_CANCELLATION,
+            was_requested=was_stopped or was_replaced or killed_for == KILLED_FOR_CANCELLATION,
             gives_up=timed_out and self.status.gives_up,
         )
 

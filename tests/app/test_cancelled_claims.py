@@ -103,10 +103,10 @@ def test_releases_of_concurrent_claims_share_a_commit(engine):
                 task.cancel()
             await asyncio.wait(tasks)
 
-    before = engine.writer.groups
+    before = engine.writer.commits
     asyncio.run(main())
     assert [lease.seq for lease in engine.claim(group, COUNT)] == list(seqs)
-    assert engine.writer.groups - before == 2
+    assert engine.writer.commits - before == 2
 
 
 @pytest.mark.slow

@@ -33,9 +33,9 @@ def test_each_coroutine_gets_the_seq_of_its_own_message(engine: Engine) -> None:
     async def main() -> list[tuple[int, int]]:
         return await asyncio.gather(*[put(number) for number in range(200)])
 
-    commits = engine.writer.groups
+    commits = engine.writer.commits
     answers = asyncio.run(main())
-    assert engine.writer.groups - commits <= 12
+    assert engine.writer.commits - commits <= 12
     found = {m.seq: m for queue in queues for m in engine.peek(queue, 999)}
     for number, seq in answers:
         message = found[seq]

@@ -58,9 +58,9 @@ def test_seqs_increase_in_put_order_across_queues(engine: Engine, queue: QueueSt
 
 
 def test_putting_nothing_commits_nothing(engine: Engine, queue: QueueState) -> None:
-    before = engine.writer.groups
+    before = engine.writer.commits
     assert list(engine.put_many(queue, [])) == []
-    assert engine.writer.groups == before
+    assert engine.writer.commits == before
 
 
 def test_ids_decode_to_seqs(engine: Engine, queue: QueueState) -> None:
@@ -154,10 +154,10 @@ def test_stale_lease_does_not_prevent_other_settlements(
 
 
 def test_settling_nothing_is_fine(engine: Engine, group: GroupState) -> None:
-    before = engine.writer.groups
+    before = engine.writer.commits
     engine.ack()
     engine.release([])
-    assert engine.writer.groups == before
+    assert engine.writer.commits == before
 
 
 def test_invalid_delay_settles_nothing(

@@ -165,7 +165,7 @@ def test_fast_consumers_share_commits(tmp_path: Path) -> None:
         group = engine.group(queue)
         count, slots = 800, 4
         engine.put_many(queue, [b"body"] * count)
-        before = engine.writer.groups
+        before = engine.writer.commits
 
         def consume() -> None:
             done: list[Lease] = []
@@ -181,7 +181,7 @@ def test_fast_consumers_share_commits(tmp_path: Path) -> None:
             thread.join(60)
         assert not queue.stored
         # Some commits are not shared on a fast disk, but with a lock convoy none would be.
-        assert engine.writer.groups - before < 0.9 * count
+        assert engine.writer.commits - before < 0.9 * count
 
 
 def refuse_puts(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,7 +42,7 @@ def test_puts_of_many_sessions_share_a_commit_and_know_their_seqs(engine: Engine
     queue, other = engine.queue("q"), engine.queue("other")
     one = RequestLog(opened_session(engine).id)
     two = RequestLog(opened_session(engine, bytes(16)).id)
-    groups = engine.writer.groups
+    commits = engine.writer.commits
     puts = IdempotentPuts(engine)
     puts.add(one, 1, queue, 0, [b"a"])
     puts.add(two, 1, queue, 0, [b"b", b"c"])
@@ -50,7 +50,7 @@ def test_puts_of_many_sessions_share_a_commit_and_know_their_seqs(engine: Engine
     puts.add(one, 3, queue, 7, [b"e"])
     puts.add(two, 2, queue, 0, [])
     engine.writer.run(puts)
-    assert engine.writer.groups == groups + 1
+    assert engine.writer.commits == commits + 1
     first = puts.first_seqs()
     bodies = {m.seq: (m.body, m.kind) for m in engine.peek(queue) + engine.peek(other)}
     assert [bodies[seq] for seq in first[:4]] == [(b"a", 0), (b"b", 0), (b"d", 0), (b"e", 7)]
@@ -65,7 +65,7 @@ def test_two_tasks_of_one_session_in_one_commit_are_both_remembered(engine: Engi
     queue = engine.queue("q")
     numbers = RequestLog(opened_session(engine).id)
     tasks = []
-    groups = engine.writer.groups
+    commits = engine.writer.commits
     for n in (1, 2):
         puts = IdempotentPuts(engine)
         puts.add(numbers, n, queue, 0, [b"%d" % n])
@@ -75,7 +75,7 @@ def test_two_tasks_of_one_session_in_one_commit_are_both_remembered(engine: Engi
         for task in tasks:
             engine.writer.send(task, committed.set)
     assert committed.wait(60)
-    assert engine.writer.groups == groups + 1
+    assert engine.writer.commits == commits + 1
     assert set(numbers.results) == {1, 2}
     assert stored_results(engine) == numbers.results
 

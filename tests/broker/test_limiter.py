@@ -96,9 +96,9 @@ def test_slot_is_reused_in_the_commit_that_frees_it(engine, group):
     limit(engine, concurrency_per_key=1)
     put(engine, "aa")
     (lease,) = engine.claim(group, 9)
-    before = engine.writer.groups
+    before = engine.writer.commits
     assert keys_of(engine.settle_and_claim(group, [(lease, ACK)]).leases) == "a"
-    assert engine.writer.groups == before + 1
+    assert engine.writer.commits == before + 1
 
 
 def test_put_does_not_bypass_the_limit_by_direct_handoff(engine, queue, group):

@@ -30,9 +30,9 @@ RETAIN_MS = 60_000
 
 def commits(engine: Engine) -> int:
     """Return the number of commits in the next maintenance pass."""
-    before = engine.writer.groups
+    before = engine.writer.commits
     engine.maintenance.run_once()
-    return engine.writer.groups - before
+    return engine.writer.commits - before
 
 
 def test_pass_expires_leases_in_every_group(

@@ -91,9 +91,9 @@ def test_offset_advances_in_batches_and_skips_gaps(
     first = put(engine, 4)
     engine.put_many(engine.queue("other"), [b"x"] * 50)
     last = put(engine, 4)
-    before = engine.writer.groups
+    before = engine.writer.commits
     engine.admin.feed_commit("orders", "spark", last[-1])
-    assert engine.writer.groups - before <= 4
+    assert engine.writer.commits - before <= 4
     assert (spark.floor, spark.waiting, spark.queue.stored) == (last[-1], 0, 0)
     assert first
 

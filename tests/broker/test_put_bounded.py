@@ -353,9 +353,9 @@ def test_max_length_holds_while_the_holder_of_a_key_starts(engine: Engine, order
 def test_concurrent_puts_share_a_commit(engine: Engine) -> None:
     queue = bounded(engine, "reject")
     requests = [PutRequest.from_drafts(engine, queue, [draft(b"x")], 0) for _ in range(3)]
-    before = engine.writer.groups
+    before = engine.writer.commits
     commit_together(engine, *[request.next_task(None) for request in requests])
-    assert (queue_length(queue), engine.writer.groups - before) == (3, 1)
+    assert (queue_length(queue), engine.writer.commits - before) == (3, 1)
 
 
 def test_max_length_holds_while_a_prefetched_holder_finishes(engine: Engine, monkeypatch):

@@ -16,7 +16,7 @@ FEW = QueuePolicy(max_attempts=2)
 
 
 def commits(engine: Engine) -> int:
-    return engine.writer.groups
+    return engine.writer.commits
 
 
 def test_redeclaring_a_queue_commits_nothing(engine: Engine) -> None:

@@ -25,7 +25,7 @@ def test_all_dispositions_share_one_commit(
 ) -> None:
     engine.put_many(queue, [b"a", b"b", b"c", b"d"])
     a, b, c, d = engine.claim(group, 4)
-    commits = engine.writer.groups
+    commits = engine.writer.commits
     error = ErrorInfo("ValueError", "no")
     settlements: list[tuple[Lease, Disposition]] = [
         (a, ACK),
@@ -34,7 +34,7 @@ def test_all_dispositions_share_one_commit(
         (d, RELEASED),
     ]
     assert engine.settle(settlements) == []
-    assert engine.writer.groups == commits + 1
+    assert engine.writer.commits == commits + 1
     assert [(lease.seq, lease.attempt) for lease in engine.claim(group, 9)] == [(d.seq, 1)]
     clock.advance(5)
     assert [(lease.seq, lease.attempt) for lease in engine.claim(group, 9)] == [(b.seq, 2)]
@@ -60,9 +60,9 @@ def test_settle_and_claim_is_one_commit(
 ) -> None:
     engine.put_many(queue, [b"a", b"b", b"c"])
     (lease,) = engine.settle_and_claim(group).leases
-    commits = engine.writer.groups
+    commits = engine.writer.commits
     (following,), stale = engine.settle_and_claim(group, [(lease, ACK)])
-    assert engine.writer.groups == commits + 1
+    assert engine.writer.commits == commits + 1
     assert (following.seq, following.message.body, list(stale)) == (2, b"b", [])
     leases, stale = engine.settle_and_claim(group, [(lease, ACK), (following, ACK)])
     assert [each.seq for each in leases] == [3]

@@ -32,10 +32,10 @@ def handler(body: bytes):
 
 
 def commits_per_message(env):
-    before = env.engine.writer.groups
+    before = env.engine.writer.commits
     env.put(*[b"x"] * MESSAGES, kind=0)
     wait_until(env.drained)
-    return (env.engine.writer.groups - before) / MESSAGES
+    return (env.engine.writer.commits - before) / MESSAGES
 
 
 @pytest.mark.parametrize(

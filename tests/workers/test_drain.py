@@ -206,7 +206,7 @@ def test_idle_consumer_does_not_poll(env, gate):
     env.until(lambda: manager._notifier.idle_monitor and env.group.waiters)
     calls = []
     manager.monitor.check_all = lambda: calls.append("check")
-    groups = env.engine.writer.groups
+    commits = env.engine.writer.commits
     threading.Event().wait(0.15)  # More than two monitor intervals.
     assert len(calls) <= 1
-    assert env.engine.writer.groups - groups <= 1
+    assert env.engine.writer.commits - commits <= 1

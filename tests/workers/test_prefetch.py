@@ -27,9 +27,9 @@ __all__ = ["consumer", "deterministic_sizes", "env"]  # fixtures
 
 def test_fast_handler_shares_commits_and_frees_its_slots(env, consumer):
     consumer.start_prefetched()
-    before = env.engine.writer.groups
+    before = env.engine.writer.commits
     assert consumer.finish() == list(range(TOTAL))
-    assert env.engine.writer.groups - before < 20
+    assert env.engine.writer.commits - before < 20
     env.until(lambda: consumer.manager._prefetcher.tracker.free_slots() == SLOTS)
 
 

@@ -37,7 +37,7 @@ class JobCleanup:
             waiters.wake(seqs)
             return
         with engine.writer.entry, engine.writer.lock:
-            commit = engine.writer.groups
+            commit = engine.writer.commits
         if commit != self._checked_commit:
             pending = job_queries.is_pending
             waiters.wake(engine.store.query(lambda db: [s for s in seqs if not pending(db, s)]))

@@ -40,4 +40,4 @@ def counts_report(
 
 def host_counts(engine: Core) -> CountsReport:
     """Count the rows of a host's database."""
-    return counts_report(engine.reader, engine.path, lambda: engine.writer.groups)
+    return counts_report(engine.reader, engine.path, lambda: engine.writer.commits)

@@ -128,7 +128,7 @@ class HistoryRecorder:
         engine = self._engine
         with engine.writer.entry, engine.writer.lock:
             engine.writer.settle()
-            activity = (engine.writer.groups, engine.store.last_seq, engine.counts_exact)
+            activity = (engine.writer.commits, engine.store.last_seq, engine.counts_exact)
             if activity != self._sampled or self._failed:
                 self._sampled = activity
                 self._sample_queues()

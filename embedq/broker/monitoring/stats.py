@@ -309,7 +309,7 @@ def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerSta
         uptime_s=engine.monotonic() - engine.opened_at,
         exact=engine.counts_exact,
         trouble=None if trouble is None else str(trouble) or type(trouble).__name__,
-        commits=engine.writer.groups,
+        commits=engine.writer.commits,
         running=running,
         stuck=stuck,
         queues=queues,

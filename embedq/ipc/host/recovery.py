@@ -260,7 +260,7 @@ class SessionCleanup:
         started, released = recovered or orphans.summary()
         self._remove_progress_table(session)
         await self._engine.arun(ExclusiveOpsTask([CloseSession(session.id, is_crash=True)]))
-        if report is not None and report.in_order and not started:
+        if report is not None and report.was_requested and not started:
             return  # a clean exit whose Bye frame the host did not read in time
         self._engine.events.emit(
             "worker_died",

@@ -200,7 +200,7 @@ def test_requested_exit_of_an_idle_worker_is_not_reported_as_a_death(
     idle, busy = hold(1, 0, os.urandom(16)), hold(1, 1, os.urandom(16))
     for holder in (idle, busy):  # neither sends Bye
         holder.end()
-        host.server.report(WorkerExit(holder.token, 0, in_order=True))
+        host.server.report(WorkerExit(holder.token, 0, was_requested=True))
     wait_until(lambda: events and not host.server.stats.sessions)
     assert [notice.fields["pid"] for notice in events] == [busy.process.pid]
     wait_until(lambda: not idle.table.exists())
