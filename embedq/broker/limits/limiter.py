@@ -464,6 +464,12 @@ class Limiter:
             moved.update(others)
         if not moved:
             return False
+        self._add_to_backlogs(moved, places)
+        return True
+
+    def _add_to_backlogs(self, moved: dict[int, Entry], places: dict[int, int]) -> None:
+        """Add messages that were taken from the index. `places` orders those from its tail."""
+        index = self._index
         if self._discarded and not self._discarded.isdisjoint(moved):
             for scope in self._scopes.values():
                 scope.discard(self._discarded)
@@ -483,7 +489,6 @@ class Limiter:
                 self._end_rank = min(self._end_rank, scope.next_rank(key))
         kept = (n for n in self._computed_keys if n in index.entries or n in self._group.leases)
         self._computed_keys = {n: self._computed_keys[n] for n in kept if n not in moved}
-        return True
 
     def _count_running(self, seq: int, scope: Scope, key: str) -> None:
         self._running[seq] = scope, key
