@@ -159,7 +159,8 @@ async def _await_until(
 
 async def arun_claim(request: ClaimRequest, waiter: LoopWaiter | None) -> list[Lease]:
     """Async variant of `claim.run_claim`."""
-    engine, group = request.engine, request.group
+    engine = request.engine
+    group = request.group
     while waiter is None or not waiter.cancelled:
         leases = await _acommit_claim(request)
         if leases or request.exhausted:

@@ -362,7 +362,8 @@ class Maintenance:
     def _save_or_compact(self) -> None:
         """Periodically save the counts; release free pages unless the host is busy."""
         engine = self._engine
-        activity, now = (engine.writer.commits, engine.store.last_seq), engine.monotonic()
+        activity = (engine.writer.commits, engine.store.last_seq)
+        now = engine.monotonic()
         recent = sum(activity) - sum(self._last_activity)
         if now - self._saved_at >= _SAVE_EVERY_S and activity != self._saved_activity:
             self._saved_at = now

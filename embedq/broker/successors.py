@@ -62,8 +62,12 @@ class LeaseSuccessorsTask(ClaimTask):
 
     def prepare(self) -> Sequence[Op]:
         """Select the successors in the order of `tails`."""
-        engine, group = self._engine, self._group
-        self._dead_letters, self._blocked, self._order, self.leases = [], {}, [], []
+        engine = self._engine
+        group = self._group
+        self._dead_letters = []
+        self._blocked = {}
+        self._order = []
+        self.leases = []
         self._start = self._withhold = None
         self._refused = True  # other ready messages are no reason to repeat this claim
         found: dict[int, Entry] = {}

@@ -69,7 +69,8 @@ class CsvReader:
             raise InvalidPayload(
                 f"{self._name} has no rows", hint="check the file and --header-row"
             )
-        first, texts = sample[0][0], [text for _, text in sample]
+        first = sample[0][0]
+        texts = [text for _, text in sample]
         self._delimiter = _parse_delimiter(delimiter) if delimiter else self._detect(first, texts)
         # In a hand-written "a, b" file, the space belongs to the delimiter.
         spaced = texts[0].count(f"{self._delimiter} ") == texts[0].count(self._delimiter) > 0

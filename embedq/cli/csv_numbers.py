@@ -80,7 +80,8 @@ class NumberParser:
 
     def warning(self) -> str | None:
         """Return a warning unless the numbers so far have one known decimal separator."""
-        point, comma = _first(self._points), _first(self._commas)
+        point = _first(self._points)
+        comma = _first(self._commas)
         if point and comma:
             return (
                 f"warning: {self._name}: {comma} implies a decimal comma, but {point} a decimal "

@@ -93,7 +93,8 @@ class Input:
             )
             *complete, partial = chunk.split(newline)
             if complete:
-                complete[0], rest = bytes(rest) + complete[0], bytearray()
+                complete[0] = bytes(rest) + complete[0]
+                rest = bytearray()
             rest += partial
             for line in complete:
                 checked = self._line(number, line)

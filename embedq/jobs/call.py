@@ -75,7 +75,8 @@ def take_calls(
     items = islice(calls, max_count + 1)
     if isinstance(calls, list | tuple):  # These calls are already encoded.
         return list(items)
-    found, size = [], 0
+    found = []
+    size = 0
     for item in items:
         found.append(item)
         if isinstance(item, JobCall):

@@ -102,7 +102,10 @@ class JobRouter:
             call = _make_handler(self._jobs, self._redactor, is_async=True)
         level = self._log_level(job)
         return Route(
-            *(call, is_async, job.timeout, retry),
+            call,
+            is_async,
+            job.timeout,
+            retry,
             strict_timeout=True,
             job=job.name,
             enclose=enclosure.Enclosure(

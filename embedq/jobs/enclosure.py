@@ -53,7 +53,8 @@ class Enclosure:
         return partial(self._call, handler)
 
     def _run(self, handler: Callable[..., Any], body: bytes, delivery: Delivery[Any]) -> object:
-        log, value = self._enter(delivery), None
+        log = self._enter(delivery)
+        value = None
         started_ms = delivery.backend.now_ms()
         try:
             value = handler(body, delivery) or self._suppressed(delivery, started_ms)
@@ -69,7 +70,9 @@ class Enclosure:
     ) -> object:
         import asyncio  # noqa: PLC0415  # lazy import
 
-        log, value, may_await = self._enter(delivery), None, True
+        log = self._enter(delivery)
+        value = None
+        may_await = True
         started_ms = delivery.backend.now_ms()
         try:
             value = await handler(body, delivery) or self._suppressed(delivery, started_ms)
@@ -89,7 +92,8 @@ class Enclosure:
             return None
         if delivery.cancelled.requested == "drain":  # it may have caused the exception
             raise StaleLease(f"job {delivery.id} was interrupted by a shutdown")
-        job, run_ms = self._job, max(0, delivery.backend.now_ms() - started_ms)
+        job = self._job
+        run_ms = max(0, delivery.backend.now_ms() - started_ms)
         return AckWithResult((job.name, NO_RESULT, started_ms, job.result_ttl_ms), run_ms * 1000)
 
     def _enter(self, delivery: Delivery[Any]) -> RunLog | None:

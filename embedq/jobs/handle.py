@@ -163,11 +163,13 @@ class JobHandle(Serializable, Generic[R]):
             TimeoutError: The job has not finished. It is not cancelled.
             UsageError: The call would block the event loop that runs the job.
         """
-        runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
+        runtime = self._broker.holder.runtime
+        deadline = _deadline(_seconds(timeout))
         if CURRENT_JOB.get() is not None and timeout != 0:
             self._warn_of_deadlock(self._record(deadline))
         allowed = runtime.prepare_wait(self._is_finished, _seconds(timeout))
-        deadline, check_at = min(deadline, _deadline(allowed)), _deadline(WARN_AFTER_S)
+        deadline = min(deadline, _deadline(allowed))
+        check_at = _deadline(WARN_AFTER_S)
         while (record := self._record(deadline)).state not in FINAL_STATES:
             self._unblock(record)
             if check_at <= _monotonic() < deadline:

@@ -88,7 +88,8 @@ class ScheduleStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
 
 def schedule_status(record: ScheduleRecord, ids: MessageIds, now_ms: int) -> ScheduleStatus:
     """Convert a stored schedule."""
-    definition, call = record.definition, Arguments()
+    definition = record.definition
+    call = Arguments()
     with suppress(ValueError, RecursionError):
         call = msgspec.json.decode(definition.message.body, type=Arguments)
     expression, bounds = split_bounds(definition.expression)

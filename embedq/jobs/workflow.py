@@ -175,7 +175,8 @@ def _first(
     timeout: Duration | None,
 ) -> _Wait[tuple[str | int, Any]]:
     waits.delivery.backend.require(Feature.TURNS)
-    names, found = _checked_signals(signals), checked_calls(waits, name, calls, "first")
+    names = _checked_signals(signals)
+    found = checked_calls(waits, name, calls, "first")
     if not (names or found):
         raise InvalidOption(
             f"first {name!r} expects at least one signal or call, got none",

@@ -164,7 +164,8 @@ def _cause_indexes(lines: list[str]) -> list[int]:
 
 def _exception_lines(lines: list[str]) -> list[int]:
     """Return the index of the exception that follows each Python traceback."""
-    found, is_in_traceback = [], False
+    found = []
+    is_in_traceback = False
     for index, line in enumerate(lines):
         if line.startswith('  File "'):
             is_in_traceback = True

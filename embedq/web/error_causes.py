@@ -42,13 +42,15 @@ def _parse(text: str) -> Cause:
     children = list(_CHILD.finditer(text))
     kind = ""
     if children:
-        kind, text = children[-1][2] or children[-1][3] or "", text[children[-1].end() :]
+        kind = children[-1][2] or children[-1][3] or ""
+        text = text[children[-1].end() :]
         text = text.partition("\n")[2]
     frames = list(_FRAME.finditer(text))
     line = _ERROR_LINE.search(text, frames[-1].end() if frames else 0)
     location = error_location(text, line and line[1])
     if line is None:  # the text was truncated; see `job_error`
-        line, location = _ERROR_LINE.search(text), ""
+        line = _ERROR_LINE.search(text)
+        location = ""
     kind, message = (line[1], line[2] or "") if line else (kind, "")
     return Cause(tuple(dict.fromkeys(each[1] for each in children)), kind, message, location)
 

@@ -103,7 +103,8 @@ class OutcomePolicy:
     ) -> Disposition:
         info = _cause_of(decision, self._limits, redact)
         if isinstance(decision, Reject):
-            detail, deliberate = _truncate(decision.reason), type(decision) is not PermanentFailure
+            detail = _truncate(decision.reason)
+            deliberate = type(decision) is not PermanentFailure
             return Rejected(Reason.REJECTED, detail, info, REJECTED_BY, deliberate=deliberate)
         delay = decision.delay if isinstance(decision, Retry) else None
         if delay is None:

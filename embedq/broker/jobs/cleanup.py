@@ -29,7 +29,8 @@ class JobCleanup:
 
     def wake_waiters(self) -> None:
         """Wake the waiters whose job was purged."""
-        engine, waiters = self._engine, self._engine.job_waiters
+        engine = self._engine
+        waiters = self._engine.job_waiters
         seqs = waiters.seqs()
         if not seqs:
             return

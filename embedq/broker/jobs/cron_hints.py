@@ -43,7 +43,9 @@ def _weekday_term(term: str) -> str:
     match = re.fullmatch(r"(\w+)-(\w+)(?:/([1-9][0-9]?))?", term)
     if match is None or match[1] not in _NUMBERS or match[2] not in _NUMBERS:
         return term
-    first, last, step = _NUMBERS[match[1]], _NUMBERS[match[2]], int(match[3] or 1)
+    first = _NUMBERS[match[1]]
+    last = _NUMBERS[match[2]]
+    step = int(match[3] or 1)
     if first <= last:
         return term
     week = len(_DAYS)

@@ -120,7 +120,8 @@ class _Importer:
 
     def run(self) -> Counter[str]:
         """Import the file and count the records by outcome."""
-        common, counts = self._common, self._counts
+        common = self._common
+        counts = self._counts
         bar = output.Progress("importing records", as_json=common.json)
         try:
             with ExitStack() as stack, bar:

@@ -172,7 +172,8 @@ def _child_value(
 
 
 def _child_error(waits: Waits, wait: WaitRecord, job: str, seq: int, data: bytes) -> JobError:
-    backend, failure = waits.delivery.backend, msgspec.json.decode(data, type=ChildFailure)
+    backend = waits.delivery.backend
+    failure = msgspec.json.decode(data, type=ChildFailure)
     id_ = backend.ids.encode(failure.first_seq or seq)
     error = job_error(job, id_, failure.state, failure.reason, failure.error, backend.path)
     if isinstance(error, JobFailed):

@@ -366,7 +366,8 @@ class StepCall:
 
     def _record(self, entry: StepError, error: Exception) -> bool:
         """Record that the job receives an error, or return True if the step is retried."""
-        waits, journal = self._waits, self._waits.journal
+        waits = self._waits
+        journal = self._waits.journal
         if entry.state == "caught":
             journal.note_step_error(error, entry.number, self._running, entry.turn)
         elif entry.state == "final":

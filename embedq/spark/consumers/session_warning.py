@@ -22,7 +22,8 @@ def set_session_warning(backend: Backend, run: Invocation, error: Exception | No
     """Replace the warning of a job, or remove it if `error` is None. Stores only a change."""
     if not run.route.job or not backend.supports(Feature.TURNS):
         return
-    lease, queue = run.leases[0], run.deliveries[0].queue
+    lease = run.leases[0]
+    queue = run.deliveries[0].queue
     with suppress(EmbedqError):  # the warning must not affect the call
         stored = backend.admin.job_journal(lease.seq).state.attempts
         records = {key: n for key, n in stored.items() if not key.startswith(_KEY_PREFIX)}

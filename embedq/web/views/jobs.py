@@ -56,17 +56,21 @@ def _seq(context: Context, job_id: str) -> int:
 
 def job_detail(context: Context) -> Response:
     """Show a job's arguments, why it is waiting, its timeline, and its result or error."""
-    reader, job_id = context.reader, context.text("id")
+    reader = context.reader
+    job_id = context.text("id")
     record = existing(find_job(context, job_id), job_id)
     letters = reader.dead_by_seq(record.seq)
-    letter, offers_edit = None, False
+    letter = None
+    offers_edit = False
     if letters:
         queue = reader.queue(record.queue)
         job_group = next((each.id for each in queue.groups if each.name == JOB_GROUP), None)
         letter = next((each for each in letters if each.group == job_group), None)
         offers_edit = letter is not None and not letter_body(context, queue, letter).not_editable
-    shown, signatures = context.redact.job(record), reader.job_signatures()
-    history, now = reader.job_timeline(record.seq), reader.now_ms()
+    shown = context.redact.job(record)
+    signatures = reader.job_signatures()
+    history = reader.job_timeline(record.seq)
+    now = reader.now_ms()
     timeline = TimelineBuilder(record, context.redact, reader.ids, signatures, now).build(history)
     unnamed, named = named_arguments(shown, signatures.get(shown.name, ()))
     # The explanation names only the open waits that the timeline omits.
