@@ -9,6 +9,7 @@ import random
 import sys
 import threading
 import time
+from contextlib import contextmanager
 
 import pytest
 
@@ -72,3 +73,27 @@ def delayed(function, seconds):
         return await function(*args)
 
     return call
+
+
+@contextmanager
+def held(owner, name):
+    """Keep the calls of a coroutine method from starting until the block ends.
+
+    The block receives an event that is set when the first call waits.
+    """
+    function = getattr(owner, name)
+    is_waiting = threading.Event()
+    is_released = threading.Event()
+
+    async def call(*args, **options):
+        if not is_released.is_set():
+            is_waiting.set()
+            await asyncio.to_thread(is_released.wait)
+        return await function(*args, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, call)
+        try:
+            yield is_waiting
+        finally:
+            is_released.set()

@@ -6,8 +6,10 @@ import socket
 
 import pytest
 
+from embedq.broker.engine import Engine
 from embedq.platform.sockets import reset_at_close
 from tests.interop.tmq_client import ClientError, Frame, TmqClient
+from tests.jitter import held
 from tests.polling import wait_until
 
 NOT_FOUND = 404
@@ -86,9 +88,14 @@ def test_pull_just_before_a_disconnect_consumes_nothing(broker, connect, end):
     frames = client.push_frame("jobs", 1, b"", wants_response=True).bytes()
     if end == "terminate":
         frames += Frame(0x08).bytes()
-    client.socket.sendall(frames)
-    if end == "end of file":
-        client.socket.shutdown(socket.SHUT_WR)
+    observer = connect("c2")
+    # If the claim ended before the disconnect arrived, the message would be delivered.
+    with held(Engine, "asettle_and_claim") as is_claiming:
+        client.socket.sendall(frames)
+        wait_until(is_claiming.is_set)
+        if end == "end of file":
+            client.socket.shutdown(socket.SHUT_WR)
+        wait_until(lambda: is_offline(observer, "c1"))
     assert client.is_closed()
     assert broker.queue("jobs/1", bytes).get(timeout=60).attempt == 1
 
