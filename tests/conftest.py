@@ -7,7 +7,7 @@ import shutil
 import signal
 import sys
 import tempfile
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import hypothesis
@@ -27,6 +27,23 @@ from tests.platforms import MACOS, WINDOWS, needs
 from tests.postgres import Server, find_programs
 from tests.postgres_tls import TlsServer
 from tests.storages import NAMES, SQLITE, Postgres
+
+# pytest shows the values in a failed assertion of a support module only if it is named here.
+pytest.register_assert_rewrite(
+    "tests.app.harness",
+    "tests.app.remote_setup",
+    "tests.compat.mixed_versions",
+    "tests.compat.released_processes",
+    "tests.jobs.django_project",
+    "tests.reliability.prefetch_crashes",
+    "tests.spark.view_checks",
+    "tests.storage.scans",
+    "tests.transports.phpmq.vector_checks",
+    "tests.transports.tmq.commands",
+    "tests.transports.tmq.dialect",
+    "tests.workers.frozen_errors",
+    "tests.workflows.redrives",
+)
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -147,6 +164,31 @@ def engine(clock):
     """An in-memory engine on the virtual clock, without its maintenance thread."""
     with open_engine(":memory:", clock=clock, maintenance=False) as opened:
         yield opened
+
+
+@pytest.fixture
+def remote(tmp_path):
+    """Starts a host with a TCP endpoint, and its clients."""
+    from tests.app.remote_setup import RemoteSetup
+
+    with ExitStack() as stack:
+        yield RemoteSetup(tmp_path, stack)
+
+
+@pytest.fixture
+def spans():
+    """Enable tracing, and return a function that lists the finished spans of a kind."""
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    from embedq import tracing
+
+    exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    tracing.enable(provider)
+    yield lambda kind: [span for span in exporter.get_finished_spans() if span.kind is kind]
+    tracing.disable()
 
 
 def _postgres_programs():

@@ -3,6 +3,8 @@
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.polling import async_wait_until, wait_until  # noqa: F401 (tests import them from here)
@@ -19,6 +21,24 @@ broker.queue("orders")
 broker.wait_until_served()
 print("serving", flush=True)
 sys.stdin.read()
+"""
+PUTTING_HOST = """
+import sys, threading
+from embedq import Broker
+broker = Broker(sys.argv[1])
+broker.queue("orders", int).put(0)
+broker.wait_until_served()
+print("serving", flush=True)
+sys.stdin.read()
+broker.stop()
+"""
+IDLE_HOST = """
+import sys
+from embedq import Broker
+with Broker(sys.argv[1], role="host", durability="normal") as broker:
+    broker.wait_until_served()
+    print(flush=True)
+    sys.stdin.read()
 """
 
 
@@ -62,3 +82,19 @@ class Hosts:
         for pipe in (process.stdin, process.stdout):
             if pipe is not None:
                 pipe.close()
+
+
+@contextmanager
+def host_process(path: Path) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-c", PUTTING_HOST, str(path)]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert process.stdout is not None
+    assert process.stdin is not None
+    try:
+        assert line_of(process) == "serving\n"
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+        process.stdout.close()
+        process.stdin.close()

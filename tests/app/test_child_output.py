@@ -15,8 +15,8 @@ from embedq.app.settings import check_arguments, resolve
 from embedq.app.sidecar_launcher import make_config
 from embedq.errors import NotAnEmbedqFile
 from embedq.limits import Limits
-from tests.app.test_worker_sidecar import command
-from tests.cli.test_dev import Project
+from tests.app.blocking_worker import command
+from tests.cli.dev_project import Project
 from tests.processes import PYTHONPATH, STARTUP, TIMEOUT_S, kill, kill_after, lines_until, run
 
 #: Lines that resemble responses, more than a pipe holds, and unfinished and buffered lines.
@@ -94,7 +94,7 @@ def test_worker_process(noisy, tmp_path):
 
 @pytest.mark.slow
 def test_child_of_embedq_dev(noisy, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.cli.test_dev.PYTHONPATH", noisy)
+    monkeypatch.setattr("tests.cli.dev_project.PYTHONPATH", noisy)
     project = Project(tmp_path)
     project.write("v1", extra=NOISE + "print(flush=True)")
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -17,11 +16,10 @@ import pytest
 from embedq import Broker
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import wait_until
+from tests.app.namespaces import CONTAINER, can_have_namespaces
 from tests.processes import PYTHONPATH
 from tests.storage.mounts import mounted
 
-#: Separate pid, network, IPC and mount namespaces. The started program has pid 1.
-CONTAINER = ["--fork", "--kill-child", "--pid", "--mount-proc", "--net", "--ipc", "--mount"]
 #: Make everything except the volume read-only.
 READ_ONLY = 'mount --bind "$0" "$0" && mount -o remount,bind,ro / && exec "$@"'
 PROGRAM = """
@@ -50,14 +48,6 @@ else:
     report = broker.run()
     log("ended", report.stuck)
 """
-
-
-def can_have_namespaces() -> bool:
-    unshare = shutil.which("unshare")
-    if unshare is None:
-        return False
-    done = subprocess.run([unshare, *CONTAINER, "true"], capture_output=True, check=False)
-    return done.returncode == 0
 
 
 pytestmark = [

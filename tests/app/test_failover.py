@@ -6,8 +6,6 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,19 +14,8 @@ from embedq import Broker, StoreFailed, StoreInUse
 from embedq.app.failover import Failover
 from embedq.ipc.host.server import Server
 from embedq.storage.disk.lockfile import owner_of
+from tests.app.harness import host_process
 from tests.processes import line_of
-
-HOST = """
-import sys, threading
-from embedq import Broker
-broker = Broker(sys.argv[1])
-broker.queue("orders", int).put(0)
-broker.wait_until_served()
-print("serving", flush=True)
-sys.stdin.read()
-broker.stop()
-"""
-
 
 HOLDER = """
 import sys, threading
@@ -54,22 +41,6 @@ def join_attempt(failover: Failover) -> None:
     thread = failover._thread
     assert thread is not None
     thread.join(60)
-
-
-@contextmanager
-def host_process(path: Path) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-c", HOST, str(path)]
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    assert process.stdout is not None
-    assert process.stdin is not None
-    try:
-        assert line_of(process) == "serving\n"
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-        process.stdout.close()
-        process.stdin.close()
 
 
 def test_losing_the_race_is_not_an_error() -> None:

@@ -16,12 +16,10 @@ from embedq.errors import StoreFailed, StoreInUse
 from embedq.ipc.client import connection
 from embedq.ipc.host import server as ipc_server
 from tests.app.postgres_cluster import epoch_of, on_another_machine
+from tests.app.reporting_workers import wait_for_reports, worker_of
 from tests.ipc.tcp import make_keys
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-
-#: The number of reports after which a handover would have begun.
-REPORTS = 5
 
 
 @pytest.fixture
@@ -34,27 +32,8 @@ def stack(monkeypatch):
         yield stack
 
 
-def worker_of(url, **options):
-    worker = Broker(url, **options)
-    worker.queue("unused").consumer(lambda message: None)
-    return worker
-
-
 def is_host(broker):
     return broker.holder.node.route == "host"
-
-
-def wait_for_reports(monkeypatch):
-    reports, describe = [], process_reporter.ProcessReporter._describe
-
-    def count(reporter):
-        info = describe(reporter)
-        reports.extend([info] if info.consumers and info.route != "host" else [])
-        return info
-
-    monkeypatch.setattr(process_reporter.ProcessReporter, "_describe", count)
-    wait_until(lambda: len(reports) > REPORTS)
-    return reports[-1]
 
 
 @pytest.mark.parametrize("route", ["socket", "tcp", "database", "sidecar"])

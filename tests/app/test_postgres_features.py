@@ -23,7 +23,7 @@ from embedq.errors import JobCancelled, JobFailed
 from embedq.storage.postgres.election import find_host
 from embedq.support.database_url import hide_password
 from embedq.testing import Sandbox, temporary_databases
-from tests.app import test_preforking_servers as preforking
+from tests.app import preforking
 from tests.app.harness import LONG, all_messages
 from tests.app.postgres_cluster import on_another_machine
 from tests.app.web_server import run_server

@@ -14,6 +14,7 @@ import pytest
 from embedq import Broker
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import LONG, all_messages
+from tests.app.preforking import GUNICORN, NO_MASTER, QUEUES, START, UWSGI, WSGI
 from tests.app.web_server import run_server, session_pids
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -24,40 +25,9 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: /proc"),
 ]
 
-QUEUES = """
-from embedq import Broker
-
-broker = Broker(grace="1h", {arguments})
-orders = broker.queue("orders", str)
-
-@broker.job({pool})
-def upper(text: str) -> str:
-    return text.upper()
-"""
-WSGI = """
-import json, os
-from queues import broker, orders, upper
-
-def application(environ, start_response):
-    text = environ["PATH_INFO"]
-    orders.put(text)
-    call = upper.enqueue(text)
-    body = json.dumps([os.getpid(), call.result(50) if started else text.upper()]).encode()
-    start_response("200 OK", [("Content-Length", str(len(body)))])
-    return [body]
-
-orders.put("import")
-{startup}
-started = broker.running
-"""
-START = "broker.start()"
 LISTEN = f"broker.listen('sspq+unix://' + os.getcwd() + '/s?queue=orders'); {START}"
 DJANGO = "from embedq.contrib.django import start; import django.conf as c\n"
 DJANGO += "c.settings.configure(); start(broker)"
-NO_MASTER = ["uwsgi", "-H", sys.prefix, "--http-socket", "127.0.0.1:PORT", "-p", "2", "-w", "wsgi"]
-NO_MASTER += ["--die-on-term", "--need-app", "--enable-threads"]
-UWSGI = [*NO_MASTER, "--master"]
-GUNICORN = ["gunicorn", "--preload", "--workers", "2", "--bind", "127.0.0.1:PORT", "wsgi"]
 #: The command, the broker's arguments, the job's arguments and the startup code.
 CASES = {
     "uwsgi-put": (UWSGI, "", "", ""),

@@ -8,7 +8,6 @@ import subprocess
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -17,20 +16,9 @@ import pytest
 from embedq import Broker, Empty, InvalidOption, Queue, RetryPolicy, current_job
 from embedq.errors import EmbedqError, KeyRefused, NoHost
 from embedq.ipc import keys
-from tests.app.harness import Hosts, all_messages, spawn, wait_until
-from tests.ipc.tcp import free_port, make_keys
+from tests.app.harness import Hosts, all_messages, wait_until
+from tests.app.remote_setup import RemoteSetup
 from tests.processes import TIMEOUT_S, line_of
-
-HOST = """
-import sys
-from embedq import Broker
-path, endpoint, folder = sys.argv[1:]
-broker = Broker(path, role="host", endpoint=endpoint, keys=folder)
-broker.queue("orders")
-broker.on("reachable", lambda notice: print(notice.name, flush=True))
-broker.wait_until_served()
-sys.stdin.read()
-"""
 
 CONSUMER = """
 import sys
@@ -43,36 +31,6 @@ def handle(number: int) -> None:
         sys.stdin.read()
 broker.run()
 """
-
-
-class RemoteSetup:
-    """Keys, a TCP endpoint, and the processes that use them."""
-
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.path = folder / "app.db"
-        self.keys = make_keys(folder / "keys", "ada")
-        self.endpoint = f"tcp://127.0.0.1:{free_port()}"
-        self._stack = stack
-
-    def run(self, code: str, *args: object) -> subprocess.Popen[str]:
-        return spawn(self._stack, code, *args)
-
-    def host(self) -> subprocess.Popen[str]:
-        process = self.run(HOST, self.path, self.endpoint, self.keys)
-        assert process.stdout is not None
-        assert process.stdout.readline() == "reachable\n"
-        return process
-
-    def broker(self) -> Broker:
-        broker = Broker(self.endpoint, keys=self.keys)
-        self._stack.callback(broker.stop)
-        return broker
-
-
-@pytest.fixture
-def remote(tmp_path: Path) -> Iterator[RemoteSetup]:
-    with ExitStack() as stack:
-        yield RemoteSetup(tmp_path, stack)
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from embedq.platform.process_tree import descendants
 from embedq.platform.processes import has_exited
 from embedq.platform.signals import send_signal
 from embedq.workers import shutdown
+from tests.app.harness import host_process
 from tests.app.postgres_cluster import on_another_machine
-from tests.app.test_failover import host_process
 from tests.polling import wait_until
 from tests.postgres_tools import outage
 from tests.processes import TIMEOUT_S, kill, kill_after, lines_until

@@ -3,10 +3,9 @@
 import logging
 import os
 import signal
-import subprocess
 import sys
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -20,31 +19,16 @@ from embedq.platform.signals import KILL
 from embedq.storage.postgres import election
 from embedq.storage.postgres.election import find_host
 from embedq.support.database_url import hide_password
+from tests.app.blocking_worker import RUN, command
 from tests.app.postgres_cluster import end_host_session, on_another_machine
-from tests.app.test_host_preference import wait_for_reports, worker_of
+from tests.app.reporting_workers import wait_for_reports, worker_of
 from tests.polling import wait_until
 from tests.postgres_passwords import SECRET, command_lines, protected_url
-from tests.processes import TIMEOUT_S, kill, lines_until
+from tests.processes import TIMEOUT_S, lines_until
 
 pytestmark = pytest.mark.slow
 only_linux = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: /proc")
 
-SHOP = """
-import ctypes, os, sys, time
-from embedq import Broker, RetryPolicy
-broker = Broker({options})
-
-@broker.job(name="block", retry=RetryPolicy(max_attempts=1), pool={pool!r})
-def block(action):
-    if action == "fork" and os.fork() == 0:
-        time.sleep(60)
-        os._exit(0)
-    print("blocked", flush=True)
-    ctypes.PyDLL(None).read(0, ctypes.create_string_buffer(1), 1)  # holds the GIL
-
-{extra}
-"""
-RUN = ["-m", "embedq", "run", "shop"]
 RUNCONSUMERS = """
 import django
 from django.conf import settings
@@ -55,26 +39,6 @@ from shop import broker
 broker.on_worker_start(lambda: print("running", flush=True))
 call_command("runconsumers")
 """
-
-
-@contextmanager
-def command(path, folder, arguments=RUN, *, options="", pool=None, extra=""):
-    (folder / "shop.py").write_text(SHOP.format(options=options, pool=pool, extra=extra))
-    with subprocess.Popen(
-        [sys.executable, *arguments],
-        env={**os.environ, "EMBEDQ_PATH": str(path)},
-        cwd=folder,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    ) as process:
-        try:
-            process.banner = lines_until(process, "running")
-            yield process
-        finally:
-            kill(process)
 
 
 def enqueue_block(broker, action=""):

@@ -5,8 +5,7 @@ import re
 
 import pytest
 
-from tests.architecture.test_platform import PACKAGES
-from tests.checkout import ROOT
+from tests.checkout import PACKAGES, ROOT
 
 METHODS = {"unlink", "rmdir", "rmtree", "removedirs", "renames"}
 FUNCTIONS = {"os": {*METHODS, "remove", "rename", "replace"}, "shutil": {"rmtree", "move"}}

@@ -8,10 +8,9 @@ import re
 
 import pytest
 
-from tests.checkout import ROOT
+from tests.checkout import PACKAGES, ROOT
 
 PLATFORM = ROOT / "embedq" / "platform"
-PACKAGES = ("embedq", "transports", "pyspark_embedq", "pytest_embedq")
 MODULES = r"""(?x)
     fcntl | termios | tty | pty | pwd | grp | resource | posix | syslog | select | selectors
     | msvcrt | winreg | _winapi | nt | ctypes\.wintypes | embedq\.platform\.(posix|windows)(\..*)?

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Sequence
 
 from embedq.broker.claim import ClaimTask
+from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.encoding import checksum, row_from_draft
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
@@ -66,3 +67,19 @@ def die(engine):
     """Close the database as a killed process would leave it."""
     engine.writer.close()
     engine.store.close(clean=False)
+
+
+class Progress:
+    """The record of a consumer that has prefetched."""
+
+    def __init__(self):
+        self.unstarted = set()
+
+    def finished(self, leases):
+        return [False if lease in self.unstarted else None for lease in leases]
+
+    def load_times(self, leases):
+        pass
+
+    def outcomes(self, leases):
+        return [(lease, UNSTARTED) for lease in leases if lease in self.unstarted]

@@ -21,9 +21,8 @@ from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from tests.broker.support import LEASE_S, die, open_test_engine, seqs
-from tests.broker.test_limiter import keys_of, put
-from tests.jobs.test_model import Progress
+from tests.broker.limit_keys import keys_of, put
+from tests.broker.support import LEASE_S, Progress, die, open_test_engine, seqs
 
 
 def fair(**options):

@@ -14,23 +14,15 @@ from embedq.broker.limits.options import parse_limits
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Waiter
 from embedq.limits import LIMITS
-from embedq.message import ErrorInfo, draft
+from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import OpenSession
+from tests.broker.limit_keys import keys_of, put
 from tests.broker.support import commit_together, die, open_test_engine, plain, seqs, wait
 
 
 def limit(engine, **options):
     engine.admin.set_limits("orders", "default", parse_limits(**options))
-
-
-def put(engine, keys, **options):
-    drafts = [draft(key.encode(), 0, {"limit-key": key}, **options) for key in keys]
-    return seqs(engine.put_drafts(engine.queue("orders"), drafts))
-
-
-def keys_of(leases):
-    return "".join(lease.message.body.decode() for lease in leases)
 
 
 def crash(engine, lease):

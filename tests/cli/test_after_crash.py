@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cli.conftest import Command
-from tests.reliability.test_prefetch_kills import FATAL, crash
+from tests.reliability.prefetch_crashes import FATAL, crash
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from tests.cli.harness import mode_of
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
 from tests.released import since
-from tests.storage.test_file_compatibility import DUMP
+from tests.storage.sample_store import DUMP
 
 ON_SERVER = [pytest.mark.slow, pytest.mark.system]
 KINDS = ["file", pytest.param("postgres", marks=ON_SERVER)]

@@ -2,24 +2,18 @@
 
 import re
 import shutil
-import subprocess
 
 import pytest
 
 import embedq
 from tests import released
 from tests.platforms import WINDOWS, needs
+from tests.repositories import git
 
 pytestmark = [
     needs("support in earlier releases"),
     pytest.mark.skipif(not WINDOWS and shutil.which("git") is None, reason="git is not installed"),
 ]
-
-
-def git(folder, *arguments):
-    settings = ("user.name=test", "user.email=test@example.org", "commit.gpgsign=false")
-    command = ["git", *(word for each in settings for word in ("-c", each)), *arguments]
-    return subprocess.check_output(command, cwd=folder, text=True, timeout=60).strip()
 
 
 @pytest.fixture

@@ -25,7 +25,6 @@ from tests.compat import journal_programs
 from tests.compat.journal_programs import ONCE, Application, workflows_of
 from tests.compat.old_files import dump
 from tests.compat.stores import stores_since
-from tests.ipc.test_released import start  # noqa: F401
 from tests.processes import TIMEOUT_S
 from tests.released import before, format_of, since
 from tests.web.harness import TOKEN, Client
@@ -192,7 +191,7 @@ def test_released_worker_finishes_the_workflows_of_a_current_worker(
     [pytest.param(each.values[0], *each.values, marks=each.marks) for each in STORES],
     indirect=["start"],
 )
-def test_current_worker_runs_workflows_with_a_released_host(start, release, location):  # noqa: F811
+def test_current_worker_runs_workflows_with_a_released_host(start, release, location):
     start("old", "host", str(location))
     broker = Broker(location, role="client")
     application = Application(broker, workflows_of(release), 0.01)

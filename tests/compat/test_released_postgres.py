@@ -6,17 +6,15 @@ from functools import partial
 import pytest
 
 from tests.app.postgres_cluster import execute, on_another_machine
-from tests.compat import old_files
+from tests.compat import mixed_versions, old_files
 from tests.compat.stores import (
     POSTGRES_RELEASES as RELEASES,
     WITH_OLDER_FORMAT,
     with_current_format,
 )
-from tests.ipc import test_released as on_a_file
-from tests.ipc.test_released import start  # noqa: F401
 from tests.processes import run
 from tests.released import FORMATS, since
-from tests.storage.test_postgres_migration import host, layout
+from tests.storage.postgres_layout import host, layout
 
 #: What `layout` omits: the functions, constraints and storage parameters.
 DEFINITIONS = """
@@ -31,28 +29,28 @@ WHERE relnamespace IN (TABLE own) ORDER BY 1,2
 #: By name: a test with a host and a client, and the releases that can run it.
 SCENARIOS = {
     "debounce, logs and failure handlers": (
-        on_a_file.test_debounce_logs_and_failure_handlers_work_with_a_host_of_the_other_version,
+        mixed_versions.check_debounce_logs_and_failure_handlers,
         since("0.5.0"),
     ),
-    "messages": (on_a_file.test_client_works_with_a_host_of_the_other_version, RELEASES),
+    "messages": (mixed_versions.check_messages, RELEASES),
     "killed client": (
-        on_a_file.test_host_redelivers_after_a_client_of_the_other_version_is_killed,
+        mixed_versions.check_killed_client,
         RELEASES,
     ),
     "jobs": (
-        on_a_file.test_jobs_limits_and_schedules_work_with_a_host_of_the_other_version,
+        mixed_versions.check_jobs,
         RELEASES,
     ),
-    "workflow": (on_a_file.test_workflow_runs_with_a_host_of_the_other_version, RELEASES),
+    "workflow": (mixed_versions.check_workflow, RELEASES),
 }
 FAILOVERS = {
     "takeover": (
-        on_a_file.test_release_with_the_current_format_takes_over,
+        mixed_versions.check_takeover,
         with_current_format(),
     ),
-    "job state": (on_a_file.test_job_state_survives_a_failover_that_migrates_the_file, RELEASES),
+    "job state": (mixed_versions.check_job_state, RELEASES),
     "refused takeover": (
-        on_a_file.test_refused_takeover_keeps_leases_and_messages,
+        mixed_versions.check_refused_takeover,
         WITH_OLDER_FORMAT,
     ),
 }
@@ -83,7 +81,7 @@ def test_store_of_every_format_opens(postgres, release_envs, tmp_path):
 
 
 @pytest.mark.parametrize("start", with_current_format(), indirect=True)
-def test_released_format_is_unchanged(start, postgres, postgres_url):  # noqa: F811
+def test_released_format_is_unchanged(start, postgres, postgres_url):
     """A change to the schema needs a new format, so that earlier releases refuse the store."""
     start("old", "host", postgres_url)
     host(new := postgres.new_schema())
@@ -109,7 +107,7 @@ def test_store_migrates_whole(postgres, postgres_url, release_envs, tmp_path, re
     [(release, release in WITH_OLDER_FORMAT) for release in RELEASES],
     indirect=["start"],
 )
-def test_leases_survive_a_failover_that_migrates_the_store(start, migrates, postgres_url):  # noqa: F811
+def test_leases_survive_a_failover_that_migrates_the_store(start, migrates, postgres_url):
     old_host = start("old", "host", postgres_url)
     clients = [start("old", "client", postgres_url), start("new", "auto", postgres_url)]
     before = layout(postgres_url)
@@ -124,16 +122,16 @@ def test_leases_survive_a_failover_that_migrates_the_store(start, migrates, post
     assert start("old", "auto", postgres_url)("jobs.get(20).body") == "after"
 
 
-@on_a_file.BOTH_WAYS
+@mixed_versions.BOTH_WAYS
 @each_scenario(SCENARIOS, RELEASES)
-def test_host_and_client_of_different_versions(start, postgres_url, scenario, first, second):  # noqa: F811
+def test_host_and_client_of_different_versions(start, postgres_url, scenario, first, second):
     scenario(partial(start, path=postgres_url), first, second)
 
 
-@on_a_file.BOTH_WAYS
+@mixed_versions.BOTH_WAYS
 @each_scenario(SCENARIOS, since("0.5.0"))
 def test_client_reaches_a_host_of_the_other_version_through_postgres(
-    start,  # noqa: F811
+    start,
     postgres_url,
     scenario,
     first,
@@ -148,5 +146,5 @@ def test_client_reaches_a_host_of_the_other_version_through_postgres(
 
 
 @each_scenario(FAILOVERS, RELEASES)
-def test_failover_between_versions(start, postgres_url, scenario):  # noqa: F811
+def test_failover_between_versions(start, postgres_url, scenario):
     scenario(partial(start, path=postgres_url))

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from embedq import Broker
-from tests.contrib.test_django import FILES
+from tests.contrib.django_project import FILES
 from tests.platforms import needs
 from tests.processes import TIMEOUT_S, kill, lines_until, run
 

@@ -11,7 +11,7 @@ import pytest
 
 from embedq import JobFailed
 from tests import processes
-from tests.docs.test_recipes import load, sandbox, source_of  # noqa: F401
+from tests.docs.recipes import source_of
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +74,7 @@ def server(monkeypatch):
 
 
 @pytest.fixture
-def shop(server, sandbox, load):  # noqa: F811
+def shop(server, sandbox, load):
     shop = load(
         SOURCE,
         TOOL_SCHEMAS=SCHEMAS,
@@ -117,7 +117,7 @@ def test_refund_runs_only_after_its_approval(server, shop, decision):
     assert server.requests[2:] == [conversation('"refunded"' if decision else NOT_APPROVED)]
 
 
-def test_rate_limit_suspends_the_job_for_the_time_in_retry_after(server, shop, sandbox):  # noqa: F811
+def test_rate_limit_suspends_the_job_for_the_time_in_retry_after(server, shop, sandbox):
     server.replies += [LOOKUPS, (429, {"Retry-After": "90"}), ANSWER]
     handle = shop.agent.enqueue("help")
     sandbox.advance("89s")

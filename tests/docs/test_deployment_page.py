@@ -18,16 +18,10 @@ from embedq.workers.shutdown import CANCEL_GRACE_S, STORE_TIMEOUT_S
 from tests import released
 from tests.app.harness import wait_until
 from tests.app.web_server import run_server
-from tests.docs.markdown import ROOT, blocks
+from tests.docs.deployment_page import MANIFEST, PAGE, only_block
+from tests.docs.markdown import ROOT
 
-PAGE = (ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
 WSGI = ROOT / "examples" / "wsgi"
-MANIFEST = (ROOT / "examples" / "kubernetes.yaml").read_text(encoding="utf-8")
-
-
-def only_block(info: str) -> str:
-    (text,) = [each.text for each in blocks(PAGE) if each.info == info]
-    return text
 
 
 def settings_in(line: str) -> dict[str, str]:

@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from embedq.ipc import keys
-from tests.app.test_containers import CONTAINER, can_have_namespaces
-from tests.docs.test_deployment_page import MANIFEST, only_block
+from tests.app.namespaces import CONTAINER, can_have_namespaces
+from tests.docs.deployment_page import MANIFEST, only_block
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
 from tests.storage.volumes import apply_fs_group, project_secret

@@ -20,7 +20,7 @@ from tests.app.web_server import run_server
 from tests.docs.markdown import ROOT, blocks
 from tests.docs.programs import find_program, write_certificates
 from tests.polling import wait_until
-from tests.web.test_nginx import LAUNCH
+from tests.web.nginx import LAUNCH
 
 pytestmark = [pytest.mark.slow, pytest.mark.system]
 

@@ -1,56 +1,17 @@
 """Each recipe of docs/recipes.md does what the page says."""
 
-import importlib.util
-import itertools
 import sys
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock, call
 
 import pytest
-from cryptography.fernet import Fernet
 
 from embedq import InvalidOption, JobFailed, JobHandle, Reject, gather, step, wait_for
-from embedq.testing import Sandbox
 from tests import processes
 from tests.docs.markdown import ROOT, blocks
+from tests.docs.recipes import SETUP, source_of
 
-SETUP, *SECTIONS = (ROOT / "docs" / "recipes.md").read_text("utf-8").split("\n## ")
-RECIPES = {section.partition("\n")[0]: section for section in SECTIONS}
 CHANGED_WORKFLOW = "Changing a workflow while jobs wait"
-
-
-def source_of(title):
-    return "\n\n".join(block.text for block in blocks(f"{SETUP}\n{RECIPES[title]}"))
-
-
-@pytest.fixture
-def load(tmp_path, monkeypatch):
-    """Return a function that imports code as the module `shop`, with application functions."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("SHOP_KEY", Fernet.generate_key().decode())
-    numbers = itertools.count()
-
-    with ExitStack() as stack:
-
-        def load(source, **functions):
-            path = tmp_path / f"shop_{next(numbers)}.py"
-            path.write_text(source, "utf-8")
-            spec = importlib.util.spec_from_file_location("shop", path)
-            module = importlib.util.module_from_spec(spec)
-            vars(module).update(functions)
-            monkeypatch.setitem(sys.modules, "shop", module)
-            spec.loader.exec_module(module)
-            stack.callback(module.broker.stop)
-            return module
-
-        yield load
-
-
-@pytest.fixture
-def sandbox():
-    with Sandbox() as sandbox:
-        yield sandbox
 
 
 @pytest.mark.parametrize("outcome", ["succeeded", "failed", "cancelled"])

@@ -8,7 +8,7 @@ import pytest
 from embedq import Broker, JobCancelled, continue_as, current_job, gather, sleep, step
 from embedq.jobs.context import delivery_token
 from embedq.workers import shutdown
-from tests.jobs.test_django_tasks import run_project
+from tests.jobs.django_project import run_project
 from tests.polling import wait_until
 
 

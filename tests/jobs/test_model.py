@@ -27,6 +27,7 @@ from embedq.message import ErrorInfo
 from embedq.storage.ops import debounce as debounce_ops
 from embedq.storage.ops.base import Transaction
 from embedq.storage.read.jobs import current_seq, failed_group
+from tests.broker.support import Progress
 
 DELAY, MAX_DELAY, TTL, RETRY_DELAY, MAX_ATTEMPTS = 3000, 7000, 12_000, 6000, 3
 VARIANTS = ["plain", "small index", "ordered", "some ordered", "limited", "fair", "retained"]
@@ -45,22 +46,6 @@ class Call:
     attempts: int = 0
     is_redriven: bool = False
     inherited_failures: int = 0
-
-
-class Progress:
-    """The record of a consumer that has prefetched."""
-
-    def __init__(self):
-        self.unstarted = set()
-
-    def finished(self, leases):
-        return [False if lease in self.unstarted else None for lease in leases]
-
-    def load_times(self, leases):
-        pass
-
-    def outcomes(self, leases):
-        return [(lease, UNSTARTED) for lease in leases if lease in self.unstarted]
 
 
 class Model:

@@ -22,7 +22,6 @@ from embedq.jobs.job import EnqueueOptions
 from embedq.testing import Sandbox
 from tests import processes
 from tests.app.postgres_cluster import client_location
-from tests.monitoring.test_tracing import spans  # noqa: F401
 from tests.processes import TIMEOUT_S
 from tests.routes import every_store_and_route
 
@@ -194,7 +193,7 @@ def test_context_is_propagated(worker, producer, named, enqueue):
     assert handle.result() == "acme"
 
 
-def test_attempt_continues_the_trace_of_the_call(spans, enqueue):  # noqa: F811
+def test_attempt_continues_the_trace_of_the_call(spans, enqueue):
     with Broker(":memory:") as broker:
         declare(broker)
         enqueue(broker.jobs.named(NAME), "cat").result(TIMEOUT_S)

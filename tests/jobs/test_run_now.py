@@ -9,13 +9,12 @@ import threading
 
 import pytest
 
-from embedq import Broker, Delivery, InvalidOption, JobNotFound, RetryPolicy, UnsupportedOption
+from embedq import Broker, Delivery, InvalidOption, JobNotFound, UnsupportedOption
 from embedq.testing import Sandbox
-from tests.jobs.test_storage import host
+from tests.jobs.backoffs import DAILY
+from tests.jobs.hosts import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-
-DAILY = RetryPolicy(3, base="1d", cap="1d", jitter="none")
 
 
 @pytest.fixture

@@ -3,9 +3,7 @@
 import asyncio
 import logging
 import sqlite3
-import subprocess
-import sys
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
@@ -25,7 +23,7 @@ from embedq.storage.ops import DeleteJobs
 from embedq.storage.read.limits import stored_usage
 from embedq.storage.salvage import salvage
 from embedq.storage.verify import Verifier
-from tests import processes
+from tests.jobs.hosts import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -103,23 +101,6 @@ def test_damaged_result_is_reported_and_never_returned(path, tmp_path):
         broker.get_job(ids[1]).result(0)
     assert salvage(path, tmp_path / "new.db").dropped == {"job": 1, "job_step": 1}
     assert check(tmp_path / "new.db").sound
-
-
-@contextmanager
-def host(path, env=None):
-    """Run a host that puts one plain message and has no consumers."""
-    program = (
-        "import embedq, sys\n"
-        "with embedq.Broker(sys.argv[1]) as broker:\n"
-        "    broker.queue('plain').put(b'x')\n"
-        "    print('ready', flush=True)\n"
-        "    sys.stdin.read()"
-    )
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    command = [sys.executable, "-c", program, path]
-    with subprocess.Popen(command, env=env, cwd=path.parent, **pipes) as process:
-        processes.lines_until(process, "ready")
-        yield process
 
 
 @pytest.mark.slow

@@ -8,8 +8,8 @@ import pytest
 
 from tests import processes, released
 from tests.checkout import ROOT
-from tests.compat.test_history import git
 from tests.last_release import run
+from tests.repositories import git
 
 FILE = "tests/domain/test_policy.py"
 TEST = f"{FILE}::test_retry_policy_defaults"

@@ -5,12 +5,9 @@ import sys
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from embedq import LIMITS, Batch, Broker, Delivery, QueueFull, Reject, RetryPolicy, tracing
+from embedq import LIMITS, Batch, Broker, Delivery, QueueFull, Reject, RetryPolicy
 from tests import processes
 
 PROCESS_APP = """
@@ -30,16 +27,6 @@ if __name__ == "__main__":
     with broker, trace.get_tracer("app").start_as_current_span("request"):
         print(trace_id(), trace_id.enqueue().result(timeout=60))
 """
-
-
-@pytest.fixture
-def spans():
-    """Enable tracing, and return a function that lists the finished spans of a kind."""
-    exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    tracing.enable(provider)
-    yield lambda kind: [span for span in exporter.get_finished_spans() if span.kind is kind]
-    tracing.disable()
 
 
 def fail_once(body: int, delivery: Delivery):

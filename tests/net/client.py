@@ -49,3 +49,11 @@ class Client:
 
     def close(self) -> None:
         self.socket.close()
+
+
+def context(certs, authority: int = 1, own: int | None = None) -> ssl.SSLContext:
+    """Return a client's TLS context, with files from the `certs` fixture."""
+    issued = ssl.create_default_context(cafile=str(certs / f"ca-{authority}.pem"))
+    if own is not None:
+        issued.load_cert_chain(certs / f"pair-{own}.pem")
+    return issued

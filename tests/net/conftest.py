@@ -1,4 +1,4 @@
-"""A running broker with a virtual clock, and listeners for the example protocol."""
+"""A running broker with a virtual clock, listeners for the example protocol, and certificates."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+import trustme
 
 from embedq import Broker
 from embedq.app.listeners import BrokerListener
@@ -44,3 +45,15 @@ def loopback_only(monkeypatch):
         return bind(replace(endpoint, host="127.0.0.1"), port, **options)
 
     monkeypatch.setattr(sockets, "bind", bind_loopback)
+
+
+@pytest.fixture(scope="session")
+def certs(tmp_path_factory):
+    """Create two CAs (ca-N.pem) and a key with its certificate chain from each (pair-N.pem)."""
+    folder = tmp_path_factory.mktemp("papers")
+    for number in (1, 2):
+        authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
+        authority.cert_pem.write_to_path(str(folder / f"ca-{number}.pem"))
+        issued = authority.issue_cert("localhost", common_name=f"anna-{number}")
+        issued.private_key_and_cert_chain_pem.write_to_path(str(folder / f"pair-{number}.pem"))
+    return folder

@@ -12,8 +12,8 @@ from embedq.app.listeners import BrokerListener
 from embedq.net import Connection, Delivery, Session, Site
 from tests.conformance.transport_suite import TransportSuite
 from tests.net.client import Client
+from tests.net.dialect import Lines
 from tests.net.lines import LinesSession, LinesTransport
-from tests.net.test_lines import Lines
 
 
 class TruncatingSession(LinesSession):

@@ -16,21 +16,15 @@ from embedq.net import NetLimits, access
 from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueResolver
 from tests.conformance.transport_suite import TIMEOUT_S, has_no_host, pending_puts, reset
+from tests.net.consuming import consume
 from tests.platforms import needs_reset
 from tests.polling import wait_until
 from tests.postgres_tools import outage
-from tests.transports.phpmq.test_conformance import PhpmqDialect
-from tests.transports.sspq.test_conformance import SspqDialect
-from tests.transports.tmq.test_conformance import TmqDialect
+from tests.transports.phpmq.dialect import PhpmqDialect
+from tests.transports.sspq.dialect import SspqDialect
+from tests.transports.tmq.dialect import TmqWithoutIds
 
 BODIES = [b"%d" % number for number in range(9)]
-
-
-class TmqWithoutIds(TmqDialect):
-    def connect(self, listener):
-        caller = super().connect(listener)
-        caller.put = lambda body: caller.push("q", 1, body, id=b"")
-        return caller
 
 
 FULL_QUEUES = pytest.mark.parametrize(
@@ -54,14 +48,6 @@ def send_and_reset(dialect, listener):
     wait_until(lambda: pending_puts(listener) == len(BODIES))
     reset(caller)
     wait_until(lambda: not listener.stats.connections)
-
-
-def consume(queue, count):
-    bodies = []
-    for _ in range(count):
-        with queue.get(timeout=TIMEOUT_S) as delivery:
-            bodies.append(delivery.body)
-    return bodies
 
 
 @needs_reset

@@ -1,7 +1,5 @@
 """A stopping listener stores the input of publishers that get no confirmation."""
 
-# ruff: noqa: F811  # the imported fixture `certs`
-
 from __future__ import annotations
 
 import asyncio
@@ -20,12 +18,13 @@ from embedq.net.stream import Stream
 from embedq_transports.phpmq import wire as phpmq
 from embedq_transports.sspq import wire as sspq
 from tests.conformance.transport_suite import dial, pending_puts, reset
-from tests.net.test_retried_puts import TmqWithoutIds, consume
-from tests.net.test_tls import certs, context  # noqa: F401
+from tests.net.client import context
+from tests.net.consuming import consume
 from tests.platforms import needs_reset
 from tests.polling import async_wait_until, wait_until
-from tests.transports.phpmq.test_conformance import PhpmqDialect
-from tests.transports.sspq.test_conformance import SspqDialect
+from tests.transports.phpmq.dialect import PhpmqDialect
+from tests.transports.sspq.dialect import SspqDialect
+from tests.transports.tmq.dialect import TmqWithoutIds
 
 HOUR = 3_600
 #: More than a few reads, and less than the socket buffers.

@@ -9,16 +9,18 @@ from contextlib import closing, suppress
 import pytest
 
 from embedq.net import TLS
-from tests.net.client import Client
+from tests.net.client import (
+    Client,
+    context,
+)
 from tests.net.lines import LinesSession
-from tests.net.test_tls import certs, context  # noqa: F401
 from tests.polling import wait_until
 
 RESPONSE = bytes(1 << 20)
 
 
 @pytest.fixture(params=["plain", "tls"])
-def serve(request, listen, certs, monkeypatch, caplog):  # noqa: F811
+def serve(request, listen, certs, monkeypatch, caplog):
     """Answer a request with `respond(connection)`, and return what the client receives."""
 
     def serve(respond):

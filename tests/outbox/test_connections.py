@@ -12,7 +12,8 @@ import pytest
 from embedq import Broker, InvalidOption, InvalidPayload, OutboxError
 from embedq.app.outbox import lookups
 from tests.outbox.databases import Database
-from tests.outbox.test_relay import only_postgresql, relay
+from tests.outbox.marks import only_postgresql
+from tests.outbox.relays import relay
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 

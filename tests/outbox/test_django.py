@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.outbox.test_relay import only_postgresql
+from tests.outbox.marks import only_postgresql
 from tests.processes import TIMEOUT_S, run
 
 pytestmark = pytest.mark.slow

@@ -24,15 +24,12 @@ from embedq.app.outbox.registry import Outboxes
 from embedq.app.outbox.table import Table
 from embedq.testing import Sandbox
 from tests.cli.conftest import Command
-from tests.outbox.test_relay import only_sqlite, outbox_of, relay, release, stored_keys
+from tests.outbox.marks import only_sqlite
+from tests.outbox.relays import outbox_of, relay, release, stored_keys
+from tests.outbox.transactions import enqueue
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
 from tests.web.harness import TOKEN, Client
-
-
-def enqueue(database, job, *args, **options):
-    with database.transaction() as connection:
-        return job.using(transaction=connection, **options).enqueue(*args)
 
 
 def test_debounced_calls_keep_the_newest_arguments_and_their_context(brokers, database):

@@ -8,7 +8,8 @@ from prometheus_client import CollectorRegistry
 
 import embedq.web
 from embedq.metrics import Collector
-from tests.outbox.test_relay import commit, report
+from tests.outbox.relays import report
+from tests.outbox.transactions import commit
 from tests.polling import wait_until
 from tests.processes import run
 from tests.web.harness import TOKEN, Client

@@ -17,47 +17,12 @@ from embedq.app.outbox.transfer import Transfer
 from embedq.broker.admin import Admin
 from embedq.testing import Sandbox, temporary_databases
 from tests.outbox.databases import Database
+from tests.outbox.marks import only_postgresql, only_sqlite
+from tests.outbox.relays import bodies, outbox_of, relay, release, report, stored_keys
+from tests.outbox.transactions import commit
 from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-
-only_sqlite = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-only_postgresql = pytest.mark.parametrize(
-    "database",
-    [pytest.param("postgresql", marks=[pytest.mark.slow, pytest.mark.system])],
-    indirect=True,
-)
-HOUR_MS = 3_600_000
-
-
-def commit(database, queue, *bodies, **options):
-    with database.transaction() as connection:
-        return queue.put_many(bodies, transaction=connection, **options)
-
-
-def bodies(queue):
-    return [each.body for each in queue.peek(10_000)]
-
-
-def outbox_of(broker):
-    return broker.holder.outboxes._outboxes["default"]
-
-
-def relay(broker):
-    broker.holder.outboxes.relay_now()
-
-
-def release(broker, age_ms=HOUR_MS):
-    outbox_of(broker).transfer(lambda transfer: transfer.release_keys(age_ms))
-
-
-def stored_keys(broker):
-    query = "SELECT count(*) FROM outbox_key"
-    return broker.backend.store.query(lambda db: db.execute(query).fetchone()[0])
-
-
-def report(broker):
-    return next(iter(broker.backend.admin.outbox_reports()), None)
 
 
 def relay_without_deleting(broker, monkeypatch):

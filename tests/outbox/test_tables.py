@@ -11,7 +11,9 @@ import pytest
 
 from embedq import Broker, Outbox
 from tests.outbox.databases import Database
-from tests.outbox.test_relay import bodies, commit, only_postgresql, only_sqlite, relay
+from tests.outbox.marks import only_postgresql, only_sqlite
+from tests.outbox.relays import bodies, relay
+from tests.outbox.transactions import commit
 from tests.processes import run
 
 GUIDE = Path(__file__).parents[2] / "docs/outbox.md"

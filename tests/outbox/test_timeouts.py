@@ -12,8 +12,9 @@ import pytest
 from embedq import JobNotFound
 from embedq.app.outbox import lookups
 from embedq.workers.services import ServiceThread
-from tests.outbox.test_jobs import enqueue
-from tests.outbox.test_relay import only_sqlite, relay
+from tests.outbox.marks import only_sqlite
+from tests.outbox.relays import relay
+from tests.outbox.transactions import enqueue
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, run
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from embedq.broker import gaps, state
 from tests.reliability.harness import launcher
 
 
@@ -10,3 +11,10 @@ def _stop_launcher():
     """Leave no child process to the tests of other modules."""
     yield
     launcher.stop()
+
+
+@pytest.fixture
+def short_gaps(monkeypatch):
+    """Make queues record even the shortest gaps between their messages."""
+    for module in (gaps, state):
+        monkeypatch.setattr(module, "GAP_MIN", 1)

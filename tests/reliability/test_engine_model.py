@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import heapq
-import logging
-import os
 from collections.abc import Callable
 
 import pytest
@@ -12,7 +10,7 @@ from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from embedq import lifecycle
-from embedq.broker import engine as engine_module, gaps, put as put_module, state
+from embedq.broker import engine as engine_module, put as put_module
 from embedq.broker.acks import SettleTask
 from embedq.broker.claim import abandon_wait
 from embedq.broker.encoding import row_from_draft
@@ -29,30 +27,17 @@ from tests.reliability.engine_machine import (
     LargeIndexMachine,
     WaitingMachine,
 )
+from tests.reliability.model_settings import (
+    LONG,
+    RUNS,
+    silence,  # noqa: F401
+)
 
 pytestmark = pytest.mark.reliability
 
-#: By default, planted faults are reached by fixed scenarios. The long run searches for them.
-LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
-RUNS = settings(max_examples=100 if LONG else 25, stateful_step_count=50)
 
 #: A random search needs minutes to find these, so they always use their scenario.
 TOO_RARE = {"a retry has no priority", "an ordering key stays blocked"}
-
-
-@pytest.fixture(autouse=True)
-def silence():
-    """Keep pytest from capturing thousands of dead-letter warnings."""
-    logging.disable()
-    yield
-    logging.disable(logging.NOTSET)
-
-
-@pytest.fixture
-def short_gaps(monkeypatch):
-    """Make queues record even the shortest gaps between their messages."""
-    for module in (gaps, state):
-        monkeypatch.setattr(module, "GAP_MIN", 1)
 
 
 @pytest.mark.slow

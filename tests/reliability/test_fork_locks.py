@@ -7,9 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from tests import processes
-from tests.app.harness import ROOT, spawn
+from tests.app.harness import IDLE_HOST, ROOT, spawn
 from tests.platforms import needs
-from tests.reliability.test_start_stop import HOST
 
 pytestmark = [pytest.mark.reliability, needs("fork")]
 
@@ -33,7 +32,7 @@ def fork_with_each_lock(folder, *arguments):
 def test_child_puts_enqueues_declares_starts_and_stops(tmp_path, role, module):
     with ExitStack() as stack:
         if role == "client":
-            spawn(stack, HOST, tmp_path / "q.db").stdout.readline()
+            spawn(stack, IDLE_HOST, tmp_path / "q.db").stdout.readline()
         codes, errors = fork_with_each_lock(tmp_path, role)
     assert set(codes.values()) == {0}, errors
     modules = {place.partition(":")[0].removeprefix("embedq.") for place in codes}

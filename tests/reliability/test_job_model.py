@@ -9,7 +9,7 @@ from embedq.storage import ops
 from embedq.storage.ops import dead_letters
 from embedq.storage.read import jobs as job_queries
 from tests.reliability.job_machine import JobMachine
-from tests.reliability.test_engine_model import RUNS, short_gaps, silence  # noqa: F401
+from tests.reliability.model_settings import RUNS, silence  # noqa: F401
 from tests.storages import SQLITE
 
 pytestmark = [pytest.mark.reliability, pytest.mark.slow]

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
 
 import pytest
 
@@ -18,37 +17,14 @@ from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.ipc.progress.tracker import HostTracker
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from tests.platforms import needs
-from tests.reliability.harness import launcher, prefetching_host
+from tests.reliability.harness import prefetching_host
+from tests.reliability.prefetch_crashes import FATAL, TOTAL, crash, run_host
 
 pytestmark = pytest.mark.reliability
 
-TOTAL, FATAL = 150, 50
 KILLS = 50 if os.environ.get("EMBEDQ_TEST_LONG") else 4
 AFTER_KILL = [(FATAL, 2), *((number, 1) for number in range(FATAL + 1, TOTAL))]
 KINDS = pytest.mark.parametrize("kind", ["thread", "task"])
-
-
-def run_host(path, *arguments, status=0):
-    """Return the (number, attempt) pairs that a host handled."""
-    command = [prefetching_host.__file__, path, *arguments]
-    assert launcher.run(command, cwd=path.parent, timeout=100) == status
-    log = Path(f"{path}.log")
-    rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()]
-    log.unlink()
-    assert not status or max(leased for _, _, leased in rows) > 10, "nothing was prefetched"
-    return [row[:2] for row in rows]
-
-
-def crash(path, kind="thread", single_attempt=None):
-    with Broker(path) as broker:
-        numbers = broker.queue("numbers", int)
-        numbers.put_many(range(single_attempt or TOTAL))
-        if single_attempt:
-            numbers.put_many(range(single_attempt, TOTAL), max_attempts=1)
-    handled = run_host(path, kind, FATAL, status=-signal.SIGKILL)
-    assert handled == [(number, 1) for number in range(FATAL + 1)]
-    (table,) = Path(f"{path}.ipc").glob("*.marks")
-    return table
 
 
 @KINDS

@@ -15,7 +15,7 @@ import embedq
 from embedq import EmbedqError, NotRunning, UsageError
 from embedq.app.lifecycle import Lifecycle
 from embedq.workers.manager import ConsumerManager
-from tests.app.harness import spawn
+from tests.app.harness import IDLE_HOST, spawn
 from tests.polling import TIMEOUT_S, wait_until
 from tests.reliability.lifecycle_app import App
 
@@ -25,14 +25,6 @@ ROUNDS = 150 if os.environ.get("EMBEDQ_TEST_LONG") else 8
 PACKAGE = os.path.dirname(embedq.__file__)  # noqa: PTH120
 #: The code that starts and stops things. Other calls would only dilute the choice of a point.
 LAYERS = tuple(f"{PACKAGE}/{name}/" for name in ("app", "workers", "jobs", "net"))
-HOST = """
-import sys
-from embedq import Broker
-with Broker(sys.argv[1], role="host", durability="normal") as broker:
-    broker.wait_until_served()
-    print(flush=True)
-    sys.stdin.read()
-"""
 
 
 def call_with_action_at(point, function, action):
@@ -126,7 +118,7 @@ def explore(folder, role, phase, stopper, *, rounds=ROUNDS, timeout=TIMEOUT_S, p
     rng = random.Random(f"{role} {phase} {stopper}")
     with ExitStack() as stack:
         if role == "client":
-            spawn(stack, HOST, folder / "q.db").stdout.readline()
+            spawn(stack, IDLE_HOST, folder / "q.db").stdout.readline()
 
         def trial(point):
             app = App(folder, role, processes=processes)

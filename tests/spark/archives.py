@@ -3,11 +3,13 @@
 import json
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from embedq.spark.pipelines import committed_files, storage
+from embedq.spark.pipelines.batches import Dataset
 
 START = datetime(2027, 1, 1, tzinfo=UTC)
 
@@ -89,3 +91,32 @@ def write_batch(folder, number, *, manifest=True):
         (batch / "_commit").mkdir()
         (batch / "_commit/manifest.json").write_text(json.dumps(record))
     return batch
+
+
+def seqs(folder):
+    return committed(folder, "messages", "seq")
+
+
+def dataset(folder):
+    return Dataset(storage.LocalDirectory(None, f"file://{folder}/messages"))
+
+
+def layout(folder):
+    return [(name.first, name.last) for name in dataset(folder).names()]
+
+
+def at_call(number, action):
+    """Return a function that runs `action` in its nth call, and a list that records this."""
+    calls, done = count(), []
+
+    def function():
+        if next(calls) == number:
+            done.append(action())
+
+    return function, done
+
+
+def archived(folder, column):
+    from pyarrow import parquet
+
+    return sorted(parquet.read_table(folder)[column].to_pylist())

@@ -99,3 +99,8 @@ def put_and_ack(engine, count, name="orders"):
     queue = engine.existing_queue(name)
     engine.put_many(queue, [b"x"] * count)
     engine.ack(*engine.claim(engine.group(queue), count))
+
+
+def expire(engine, clock):
+    clock.advance(5)
+    engine.maintenance.run_once()

@@ -154,7 +154,7 @@ def check(programs, modes, fresh, start=session, *, names=None, is_exact=True):
 
 
 def check_connect(url):
-    from tests.spark import test_sandboxes as sandboxes
+    from tests.spark import view_checks
 
     spark, modes = session(master=url), MODES["isolated first"]
     fresh = partial(first_factories, spark)
@@ -165,11 +165,11 @@ def check_connect(url):
         check(exact_programs, MODES["shared"], fresh, names=names[1:2], is_exact=False)
         for factory in (session, lambda: spark):
             with fresh():
-                sandboxes.check_views(spark, factory)
+                view_checks.check_views(spark, factory)
         with fresh():
-            sandboxes.check_unchanged_views(spark)
+            view_checks.check_unchanged_views(spark)
         with fresh():
-            sandboxes.check_view_that_a_shared_call_replaces(spark)
+            view_checks.check_view_that_a_shared_call_replaces(spark)
     finally:
         spark.sql("DROP DATABASE IF EXISTS styles")
         spark.stop()

@@ -12,8 +12,17 @@ import pytest
 
 from embedq.errors import SparkFailed, StorageError
 from embedq.spark.pipelines import compact, compaction, storage
-from embedq.spark.pipelines.batches import MANIFEST, Dataset, Manifest, retry_if_compacted
-from tests.spark.archives import Killed, before_each_write, committed, kill_after, write_batch
+from embedq.spark.pipelines.batches import MANIFEST, Manifest, retry_if_compacted
+from tests.spark.archives import (
+    Killed,
+    at_call,
+    before_each_write,
+    dataset,
+    kill_after,
+    layout,
+    seqs,
+    write_batch,
+)
 
 pytestmark = pytest.mark.spark
 ALL = list(range(10))
@@ -44,29 +53,6 @@ def new_archive(tmp_path, monkeypatch):
     monkeypatch.setattr(compaction, "write_files", write_files)
     monkeypatch.setattr(storage, "_sync", lambda *_: None)
     return lambda: shutil.copytree(original, tmp_path / str(next(numbers)))
-
-
-def seqs(folder):
-    return committed(folder, "messages", "seq")
-
-
-def dataset(folder):
-    return Dataset(storage.LocalDirectory(None, f"file://{folder}/messages"))
-
-
-def layout(folder):
-    return [(name.first, name.last) for name in dataset(folder).names()]
-
-
-def at_call(number, action):
-    """Return a function that runs `action` in its nth call, and a list that records this."""
-    calls, done = count(), []
-
-    def function():
-        if next(calls) == number:
-            done.append(action())
-
-    return function, done
 
 
 def test_compaction_can_be_killed_or_overtaken_at_any_step(new_archive):

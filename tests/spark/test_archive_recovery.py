@@ -9,8 +9,8 @@ import pytest
 from embedq import Broker
 from embedq.errors import InvalidOption, MessagesGone, NotRetained, QueueNotFound
 from embedq.spark import pipelines
-from tests.spark.test_offsets import expire as expire_rows
-from tests.spark.test_pipelines import archived
+from tests.spark.archives import archived
+from tests.spark.direct import expire as expire_rows
 
 
 @pytest.fixture

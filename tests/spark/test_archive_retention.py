@@ -19,8 +19,17 @@ from embedq.spark.pipelines import archive, compact, compaction, storage
 from embedq.spark.pipelines.batches import MANIFEST, Manifest, retry_if_compacted
 from embedq.spark.pipelines.periods import Period
 from embedq.spark.pipelines.writing import highest_position
-from tests.spark.archives import START, Killed, before_each_write, committed, kill_after
-from tests.spark.test_archive_batches import at_call, dataset, layout, seqs
+from tests.spark.archives import (
+    START,
+    Killed,
+    at_call,
+    before_each_write,
+    committed,
+    dataset,
+    kill_after,
+    layout,
+    seqs,
+)
 
 pytestmark = pytest.mark.spark
 DAY_S, TODAY = 86_400, 100

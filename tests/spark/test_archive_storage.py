@@ -13,7 +13,7 @@ from embedq.spark import pipelines
 from embedq.spark.pipelines import storage, writing
 from embedq.spark.pipelines.batches import Dataset
 from tests.spark import report_samples
-from tests.spark.test_pipelines import archived
+from tests.spark.archives import archived
 
 #: Hadoop caches a file system by its authority.
 _authorities = (f"lake{n}" for n in count())

@@ -1,7 +1,6 @@
 """A sink distinguishes a retry from a different batch with the same number."""
 
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -12,14 +11,9 @@ from embedq import Broker, InvalidOption, MessagesGone
 from embedq.spark import run_query
 from tests.processes import line_of
 from tests.spark import direct
-from tests.spark.test_writer import forget_batch
+from tests.spark.checkpoints import forget_batch, suggested_start
 
 pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
-
-
-def suggested_start(error):
-    """Return the offset that an error's hint gives."""
-    return re.search(r"startingOffsets='(.*?)'", str(error))[1]
 
 
 def stored(broker):

@@ -14,6 +14,7 @@ import pytest
 
 import embedq.spark as eq
 from embedq import InvalidOption, InvalidPayload
+from tests.spark.body_types import Line, Tree
 
 WHEN = datetime(2026, 3, 1, 8, 0, 1, 123456, tzinfo=UTC)
 PRICE = Decimal("12345678901234567.000000000000000019")
@@ -24,13 +25,6 @@ pytestmark = pytest.mark.broker(file=True)
 
 class Size(enum.Enum):
     SMALL = "s"
-
-
-@dataclass
-class Line:
-    sku: str
-    note: str | None
-    count: int = 1
 
 
 @dataclass
@@ -175,11 +169,6 @@ def test_invalid_value_fails_the_write(spark, broker, type, value):
     with pytest.raises(Exception, match=r"InvalidPayload.*\$\.sku"):
         eq.write(spark.sql(f"SELECT {value} sku, '' note"), queue)
     assert queue.stats().stored == 0
-
-
-@dataclass
-class Tree:
-    children: "list[Tree]"
 
 
 @pytest.mark.parametrize("annotation", [Any, int | str, tuple[int, str], Tree, complex])

@@ -14,13 +14,10 @@ import pytest
 
 from embedq import Broker
 from embedq.testing import Sandbox
-from tests.docs.markdown import ROOT, blocks
 from tests.polling import wait_until
+from tests.spark.etl_guide import APPLICATION, CANCEL, ENQUEUE, GUIDE
 from tests.workers.process_app import is_running
 
-PAGE = (ROOT / "docs/spark-jobs.md").read_text("utf-8")
-GUIDE = list(blocks(PAGE.partition("\n## Interruptions\n")[0]))
-*APPLICATION, ENQUEUE, CANCEL = [block.text for block in GUIDE if block.info.startswith("python")]
 (SUBMIT,) = [shlex.split(block.text) for block in GUIDE if block.info == "sh"]
 WAIT_S = 280
 #: Inserted before the jobs. The file `fault` selects a query for the second day's last step.

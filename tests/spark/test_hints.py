@@ -11,8 +11,8 @@ import pytest
 import embedq.spark as eq
 from embedq import Broker
 from tests.spark import direct
-from tests.spark.test_dataframes import Line, Tree
-from tests.spark.test_offsets import Query
+from tests.spark.body_types import Line, Tree
+from tests.spark.direct import Query
 
 pytestmark = pytest.mark.spark
 

@@ -13,7 +13,7 @@ from embedq.errors import MessagesGone, NotRetained
 from embedq.policy import QueuePolicy
 from embedq.storage.read.readonly import ReadOnlyStore
 from tests.spark import direct
-from tests.spark.direct import Query, put_and_ack
+from tests.spark.direct import Query, expire, put_and_ack
 
 pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
 
@@ -27,11 +27,6 @@ def engine(path, clock):
         for name in ("orders", "other"):
             opened.group(opened.queue(name, QueuePolicy(retain_ms=1000)))
         yield opened
-
-
-def expire(engine, clock):
-    clock.advance(5)
-    engine.maintenance.run_once()
 
 
 def test_recreated_database_fails_and_releases_nothing(api, tmp_path):

@@ -13,6 +13,7 @@ from embedq.errors import InvalidOption
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
 from tests.polling import wait_until
+from tests.spark.archives import archived
 
 FRAME = 'File "/srv/app.py", line {n}, in {name}\n'
 
@@ -177,12 +178,6 @@ def test_archive_commits_its_group_and_detects_a_recreated_database(spark, tmp_p
             assert done.rows == rows
             queue.put(b"y")
     assert archived(tmp_path / "archive/messages", "body") == [b"a", b"b", b"c", *[b"x"] * 8, b"y"]
-
-
-def archived(folder, column):
-    from pyarrow import parquet
-
-    return sorted(parquet.read_table(folder)[column].to_pylist())
 
 
 def test_archive_contains_each_row_once_after_restoring_a_checkpoint(spark, path, tmp_path):

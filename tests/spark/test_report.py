@@ -11,6 +11,7 @@ from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
+from tests.spark.report_tables import read
 
 START = datetime(2026, 3, 1, 8, tzinfo=UTC)
 OUTCOMES = ("acked", "failed", "timed_out", "crashed", "dead")
@@ -55,13 +56,6 @@ def write(folder, rows):
     parquet.write_table(
         table.set_column(3, "attempt", table["attempt"].cast(pa.int32())), batch / "x.parquet"
     )
-
-
-def read(reported, name):
-    from pyarrow import parquet
-
-    path = next(one for one in reported.tables if one.name == f"{name}.parquet")
-    return parquet.read_table(path).to_pylist()
 
 
 def percentile(values, share):

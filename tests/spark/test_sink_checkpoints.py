@@ -6,7 +6,7 @@ from embedq import Broker
 from embedq.spark import run_query
 from tests import released
 from tests.spark import attached
-from tests.spark.test_batch_origins import suggested_start
+from tests.spark.checkpoints import suggested_start
 
 STREAM = """
 from embedq import Broker

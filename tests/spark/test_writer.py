@@ -11,6 +11,7 @@ from embedq import Broker, EmbedqError
 from embedq.broker.engine import Engine
 from embedq.spark import run_query
 from tests.spark import direct
+from tests.spark.checkpoints import forget_batch
 
 
 @pytest.fixture
@@ -179,12 +180,6 @@ def writer_of(spark, folder: Path, batches: int):
     lines = spark.readStream.option("maxFilesPerTrigger", 1).text(str(source))
     writer = lines.selectExpr("value as body").writeStream.trigger(availableNow=True)
     return writer.option("checkpointLocation", str(folder / "checkpoint"))
-
-
-def forget_batch(folder: Path, batch: int) -> None:
-    """Delete a batch's commit record, as if Spark had died before writing it."""
-    for name in (f"{batch}", f".{batch}.crc"):
-        (folder / "checkpoint" / "commits" / name).unlink()
 
 
 def test_repeated_foreach_batch_writes_once_to_each_queue(spark, broker, tmp_path):

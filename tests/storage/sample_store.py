@@ -17,6 +17,8 @@ from embedq.storage.salvage.scanner import roots_of
 
 KEY = bytes(range(16))
 RESERVED = 20_000
+#: The SQL dump of a database in file format 1.
+DUMP = Path(__file__).with_name("version_1.sql")
 
 
 @dataclass

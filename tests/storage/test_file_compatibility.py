@@ -27,8 +27,7 @@ from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
 from embedq.storage.staged import Part
 from tests.processes import TIMEOUT_S, kill
-
-DUMP = Path(__file__).with_name("version_1.sql")
+from tests.storage.sample_store import DUMP
 
 
 @pytest.fixture

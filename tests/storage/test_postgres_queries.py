@@ -54,7 +54,7 @@ from embedq.storage.read.job_scan import JobFilter, is_short_id
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import Load, LoadDue
 from embedq.testing import Sandbox
-from tests.storage.test_postgres_migration import removal
+from tests.storage.postgres_layout import removal
 
 #: The most calls of one function.
 CALLS = 60

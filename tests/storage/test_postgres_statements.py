@@ -12,7 +12,7 @@ from embedq import Broker, gather
 from embedq.storage import descendants, fanout, ops, statements, workflow_tracker
 from embedq.storage.postgres.connection import PostgresConnection, number_placeholders
 from embedq.testing import Sandbox
-from tests.storage.test_statements import STATEMENTS
+from tests.storage.statements import STATEMENTS
 
 MODULES = [statements, descendants, fanout, workflow_tracker] + [
     importlib.import_module(each.name)

@@ -16,29 +16,10 @@ from embedq.lifecycle import FINAL, Outcome
 from embedq.storage import ops, schema, statements as sql, workflow_tracker
 from embedq.storage.dialect import for_sqlite
 from embedq.storage.rows import DeadRow, DeliveryRow, Row, Stored
+from tests.storage.statements import BUILDERS, MODULES, NAMED, STATEMENTS
 
-MODULES = [sql, *filter(inspect.ismodule, vars(ops).values())]
-MEMBERS = {name: found for each in MODULES for name, found in vars(each).items() if name[0] != "_"}
-#: Functions that build a statement for a given size.
-BUILDERS = {name: found for name, found in MEMBERS.items() if hasattr(found, "cache_info")}
 SOURCE = "".join(map(inspect.getsource, MODULES))
 
-#: The sizes that each builder is called with.
-SIZES = {
-    name: sql.ROW_COUNTS if name.startswith(("insert", "start")) else sql.IN_SIZES
-    for name in BUILDERS
-}
-
-NAMED = {
-    name: text
-    for name, text in MEMBERS.items()
-    if isinstance(text, str)
-    and re.match(r"(SELECT|INSERT|UPDATE|DELETE) ", text)
-    and name != "RECOUNT_SETTLED"  # runs offline
-}
-STATEMENTS = NAMED | {
-    f"{name}({size})": builder(size) for name, builder in BUILDERS.items() for size in SIZES[name]
-}
 
 #: The "Uses <index>" comments in the source.
 USES = re.findall(r"^#: Uses (\w+)\.\n(\w+) = ", SOURCE, re.MULTILINE)

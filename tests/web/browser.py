@@ -4,6 +4,10 @@ import shutil
 from contextlib import contextmanager
 
 import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from tests.web.harness import TOKEN, serve
 
 FLAGS = [
     "--disable-gpu",
@@ -31,3 +35,12 @@ def new_page(base_url, **options):
         yield page
         browser.close()
     assert problems == []
+
+
+@contextmanager
+def open_page(dashboard, **options):
+    """Sign in to a mounted dashboard."""
+    app = Starlette(routes=[Mount("/queues", dashboard)])
+    with serve(app) as url, new_page(f"{url}/queues/", **options) as page:
+        page.goto(f"?token={TOKEN}")
+        yield page

@@ -3,28 +3,16 @@
 import logging
 import os
 import threading
-from contextlib import contextmanager
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from tests.polling import wait_until
-from tests.web.browser import new_page
-from tests.web.harness import TOKEN, crawl, dead_letter, fill_every_field, serve
+from tests.web.browser import open_page
+from tests.web.harness import TOKEN, crawl, dead_letter, fill_every_field
 
 pytestmark = [pytest.mark.slow, pytest.mark.system]
 
 MARKUP = "\"'></title></textarea></pre><img data-injected src=x onerror=alert(1)>{{7*7}}"
-
-
-@contextmanager
-def open_page(dashboard, **options):
-    """Sign in to a mounted dashboard."""
-    app = Starlette(routes=[Mount("/queues", dashboard)])
-    with serve(app) as url, new_page(f"{url}/queues/", **options) as page:
-        page.goto(f"?token={TOKEN}")
-        yield page
 
 
 def test_find_a_failure_read_its_traceback_and_redrive_it(dashboard, orders):

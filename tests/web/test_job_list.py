@@ -10,8 +10,8 @@ from embedq import Broker, RetryPolicy
 from embedq.storage.read import job_scan, jobs as job_queries
 from embedq.testing import Sandbox
 from embedq.web.views import job_list
+from tests.web.browser import open_page
 from tests.web.harness import TOKEN, Client, links, text_of
-from tests.web.test_browser import open_page
 
 EVENING = datetime(2027, 1, 30, 21, 0, tzinfo=UTC)
 

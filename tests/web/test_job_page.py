@@ -11,8 +11,8 @@ import embedq.web
 from embedq import RetryPolicy
 from embedq.storage.read import timeline
 from tests.polling import wait_until
+from tests.web.browser import open_page
 from tests.web.harness import TOKEN, Client, links, text_of
-from tests.web.test_browser import open_page
 
 DAILY = RetryPolicy(max_attempts=None, base="1d", cap="1d", jitter="none")
 

@@ -13,6 +13,7 @@ from tests.app.web_server import run_server
 from tests.processes import TIMEOUT_S, kill, line_of
 from tests.web.harness import TOKEN, fill_every_field
 from tests.web.mounts import Targets, assert_guards_hold, follow_everything
+from tests.web.nginx import LAUNCH
 
 pytestmark = [pytest.mark.slow, pytest.mark.system]
 
@@ -39,8 +40,6 @@ http {
     }
 }
 """
-# `run_server` chooses the port, which nginx reads only from its configuration file.
-LAUNCH = 'sed "s/LISTEN/$1/" template > nginx.conf; exec "$0" -p "$PWD" -c nginx.conf -e stderr'
 
 
 @contextmanager

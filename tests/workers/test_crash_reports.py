@@ -12,14 +12,13 @@ from embedq.message import ErrorInfo
 from tests import processes
 from tests.platforms import WINDOWS, needs
 from tests.processes import PYTHONPATH
+from tests.workers.crash_codes import ABORTED, SEGFAULT, SEGFAULT_TEXT
 
 PROGRAM = Path(__file__).with_name("crash_report_program.py")
 pytestmark = pytest.mark.reliability
 
 SILENT = "SIGKILL"
 OVERFLOW = "SIGSEGV for a stack overflow"
-SEGFAULT, ABORTED = (0xC0000005, 3) if WINDOWS else (-11, -6)
-SEGFAULT_TEXT = "access violation" if WINDOWS else "Segmentation fault"
 
 
 def killed_by(name):

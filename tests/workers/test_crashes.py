@@ -13,7 +13,7 @@ from embedq.lifecycle import Reason
 from embedq.storage.rows import DeadRow
 from tests import processes
 from tests.processes import PYTHONPATH
-from tests.workers.test_crash_reports import ABORTED, SEGFAULT
+from tests.workers.crash_codes import ABORTED, SEGFAULT
 
 PROGRAM = Path(__file__).with_name("crash_program.py")
 pytestmark = pytest.mark.reliability

@@ -11,11 +11,16 @@ import pytest
 import embedq
 from embedq import Broker, RetryPolicy
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
-
-
-@dataclass(frozen=True)
-class Declined(Exception):
-    order: int
+from tests.workers.frozen_errors import (
+    FUNCTIONS,
+    GIVES_UP,
+    Declined,
+    adecline,
+    check_failure,
+    decline,
+    in_step,
+    in_step_on_another_loop,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,43 +28,9 @@ class Slotted(Exception):
     order: int
 
 
-def decline():
-    raise Declined(7)
-
-
-async def adecline():
-    decline()
-
-
-def in_step():
-    embedq.current_job().step("charge", decline)
-
-
-async def in_async_step():
-    await embedq.current_job().astep("charge", adecline)
-
-
-def in_step_on_another_loop():
-    asyncio.run(in_async_step())
-
-
-FUNCTIONS = [in_async_step, in_step, in_step_on_another_loop, decline, adecline]
-GIVES_UP = RetryPolicy(max_attempts=2, base=0, cap=0, give_up_on=Declined)
-
-
 @pytest.fixture
 def app(embedq_sandbox):
     return Broker("app.db")
-
-
-def check_failure(handle):
-    with pytest.raises(embedq.JobFailed):
-        handle.result(TIMEOUT_S)
-    status = handle.status()
-    assert (status.attempts, status.error.type.rpartition(".")[2]) == (1, "Declined")
-    assert "raise Declined" in status.error.traceback
-    assert "contextlib" not in status.error.traceback
-    assert "FrozenInstanceError" not in status.error.traceback
 
 
 @pytest.mark.parametrize("function", FUNCTIONS)
@@ -175,8 +146,8 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from embedq import Broker, tracing
 from tests.polling import wait_until
-from tests.workers.test_frozen_errors import FUNCTIONS, GIVES_UP, check_failure, decline
-from tests.workers.test_sentry import MemoryTransport
+from tests.workers.frozen_errors import FUNCTIONS, GIVES_UP, check_failure, decline
+from tests.workers.sentry_transport import MemoryTransport
 
 class Printer(SpanProcessor):
     def on_end(self, span):

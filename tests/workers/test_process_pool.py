@@ -25,8 +25,8 @@ from embedq.ipc.progress.table import ProgressTable
 from embedq.lifecycle import Outcome
 from embedq.workers.worker_handle import State, WorkerHandle
 from tests.platforms import WINDOWS, needs
+from tests.workers.crash_codes import SEGFAULT_TEXT
 from tests.workers.process_app import App, until
-from tests.workers.test_crash_reports import SEGFAULT_TEXT
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -14,6 +13,7 @@ import pytest
 
 from embedq import Broker
 from tests.workers.process_app import HEAD, TIMEOUT_S, App, is_running, records, until
+from tests.workers.process_group import Program
 
 pytestmark = pytest.mark.slow
 
@@ -44,54 +44,6 @@ LOGGED = """
 """
 RUN = '\nif __name__ == "__main__":' + LOGGED
 GUARDED = RUN + "    broker.run()\n    note('stopped')\n"
-
-
-class Program:
-    """A program in its own process group."""
-
-    def __init__(self, folder: Path, *command: str) -> None:
-        self.folder = folder
-        self.log = folder / "log"
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, *command],
-                cwd=folder,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-
-    @property
-    def text(self) -> str:
-        return self.log.read_text("utf-8", "replace")
-
-    @property
-    def workers(self) -> set[int]:
-        """The pids of workers that have started a handler."""
-        return {int(words[3]) for words in records(self.folder) if words[0] == "start"}
-
-    def wait_for_starts(self, count: int) -> None:
-        until(lambda: sum(words[0] == "start" for words in records(self.folder)) >= count)
-
-    def wait(self, timeout: float = 60.0) -> int:
-        """Wait for the whole process group to exit and return the program's exit code."""
-        code = self.process.wait(timeout)
-        until(lambda: not self.group(), "its group has ended")
-        return code
-
-    def group(self) -> set[int]:
-        """Return the processes of its group that still run."""
-        found = set()
-        for entry in Path("/proc").iterdir():
-            with suppress(OSError, ValueError):
-                if os.getpgid(int(entry.name)) == self.process.pid and is_running(int(entry.name)):
-                    found.add(int(entry.name))
-        return found
-
-    def kill(self) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
 
 
 Start = Callable[..., Program]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_dev import QUICK_RESTART, Project, alive
+from tests.cli.dev_project import QUICK_RESTART, Project, alive
 from tests.platforms import needs
 from tests.workers.process_app import until
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import re
 import threading
 from contextlib import ExitStack, suppress
 
@@ -14,10 +13,10 @@ from embedq.events import Notice
 from embedq.platform.processes import host_name
 from embedq.workers.worker_handle import WorkerHandle
 from tests.cli.conftest import Command
-from tests.jobs.test_why_waiting import released
+from tests.jobs.hosts import released
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.web.harness import TOKEN, Client, text_of
+from tests.workers.displays import displays, summary
 from tests.workers.process_app import App
 
 ONCE = RetryPolicy(max_attempts=1)
@@ -29,21 +28,6 @@ def _short_intervals(monkeypatch):
     monkeypatch.setattr("embedq.workers.process_pool._RESTART_BACKOFF_S", (0.1, 0.2))
     for module in ("thread_pool", "task_pool"):
         monkeypatch.setattr(f"embedq.workers.{module}.CANCEL_GRACE_S", 0.02)
-
-
-def displays(broker, location):
-    """Return the output of `workers` and `doctor`, and the text of the workers page."""
-    run, page = Command(location), Client(embedq.web.app(broker, token=TOKEN)).page("/workers")
-    return [run.ok("workers"), run.ok("doctor", "--skip-check"), text_of(page)]
-
-
-def summary(broker, queue, metric):
-    """Return a metric of a queue, and the statuses of its workers on the overview page."""
-    client = Client(embedq.web.app(broker, token=TOKEN))
-    (value,) = re.findall(rf'embedq_{metric}{{.*queue="{queue}".*}} (.*)', client.page("/metrics"))
-    return float(value), re.findall(
-        "Stuck|Cannot start|Worker not responding", text_of(client.page("/"))
-    )
 
 
 def declare_stuck_job(broker, pool, finish):

@@ -12,10 +12,10 @@ import sentry_sdk
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.integrations.threading import ThreadingIntegration
-from sentry_sdk.transport import Transport
 
 from embedq import Broker, RetryPolicy
 from tests.workers.process_app import App, records, until
+from tests.workers.sentry_transport import MemoryTransport
 
 SOURCE = """
 broker = Broker(FOLDER / "app.db", grace="20s", {settings})
@@ -52,16 +52,6 @@ UNSTOPPABLE = "signal.pthread_sigmask(0, {signal.SIGUSR2, signal.SIGTERM}); time
 SEGFAULT = "ctypes.c_int.from_address(8).value"
 # Assembled, because Sentry also sends the source lines around each frame.
 TOKEN = "tok-" + str(47110815)
-
-
-class MemoryTransport(Transport):
-    def __init__(self):
-        super().__init__()
-        self.events = []
-
-    def capture_envelope(self, envelope):
-        if (event := envelope.get_event()) is not None:
-            self.events.append(event)
 
 
 @pytest.fixture

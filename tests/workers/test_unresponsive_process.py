@@ -12,7 +12,7 @@ from tests.app.postgres_cluster import on_another_machine
 from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of
-from tests.workers.test_reported_problems import displays, summary
+from tests.workers.displays import displays, summary
 
 pytestmark = [pytest.mark.slow, needs("mkfifo")]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.workers.process_app import HEAD, is_running, records, until
-from tests.workers.test_process_shutdown import Program
+from tests.workers.process_group import Program
 
 pytestmark = [
     pytest.mark.slow,

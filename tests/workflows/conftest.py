@@ -1,9 +1,10 @@
-"""Brokers for the workflow tests."""
+"""Brokers for the workflow tests, and processes of earlier releases."""
 
 import pytest
 
 from embedq import Broker
 from embedq.testing import Sandbox
+from tests.compat.released_processes import start  # noqa: F401
 from tests.jobs.conftest import job_folder, job_location  # noqa: F401
 
 

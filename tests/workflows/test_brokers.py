@@ -12,7 +12,6 @@ from embedq.storage.inspect import check
 from embedq.storage.read import job_scan, jobs as job_queries
 from embedq.storage.salvage import salvage
 from tests import processes
-from tests.app.test_remote_host import remote  # noqa: F401
 from tests.jobs.deploy import declare_in_worker, deploy
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -81,7 +80,7 @@ def test_worker_in_a_client(path, function):
 
 
 @pytest.mark.slow
-def test_tcp_worker_continues_after_the_host_is_killed(remote, monkeypatch):  # noqa: F811
+def test_tcp_worker_continues_after_the_host_is_killed(remote, monkeypatch):
     monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
     host, broker = remote.host(), remote.broker()
     job = declare(broker)

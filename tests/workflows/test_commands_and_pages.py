@@ -13,8 +13,8 @@ from embedq.storage.read import job_scan
 from tests.cli.conftest import Command
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.web.browser import open_page
 from tests.web.harness import TOKEN, Client, crawl, links, text_of
-from tests.web.test_browser import open_page
 
 MARKUP = '</textarea></pre><script>alert("x")</script>\x1b[2J'
 

@@ -21,7 +21,7 @@ from embedq import (
 from embedq.storage import schema
 from embedq.testing import Sandbox
 from tests.workflows.conftest import Service
-from tests.workflows.test_journal import rows
+from tests.workflows.journals import rows
 
 
 def test_job_keeps_its_id_its_parent_and_its_unread_signals(app, box):

@@ -14,8 +14,8 @@ from embedq.clock import from_ms
 from embedq.support.humanize import iso
 from tests.cli.conftest import Command
 from tests.polling import wait_until
+from tests.web.browser import open_page
 from tests.web.harness import TOKEN, Client, crawl, text_of
-from tests.web.test_browser import open_page
 
 HOURLY = step.using(retry=RetryPolicy(max_attempts=None, base="1h", jitter="none"))
 LATEST = datetime.max.replace(tzinfo=UTC)

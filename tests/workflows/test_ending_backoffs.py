@@ -8,7 +8,7 @@ import embedq
 import embedq.web
 from embedq import Broker, JobCancelled, step, wait_for
 from tests.cli.conftest import Command
-from tests.jobs.test_run_now import DAILY
+from tests.jobs.backoffs import DAILY
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.web.harness import TOKEN, Client

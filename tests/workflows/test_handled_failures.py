@@ -10,7 +10,7 @@ from embedq import JobFailed, Reject, first, gather, step, wait_for
 from embedq.storage.ops.workflows import MarkHandled
 from embedq.testing import Crash
 from tests.workflows.conftest import Service
-from tests.workflows.test_reopening import ONCE, WORK, failed, flaky_job, redrive
+from tests.workflows.redrives import ONCE, WORK, failed, flaky_job, redrive
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
 

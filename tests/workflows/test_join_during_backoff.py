@@ -6,7 +6,7 @@ import sqlite3
 import pytest
 
 from embedq import Broker, sleep, step
-from tests.jobs.test_run_now import DAILY
+from tests.jobs.backoffs import DAILY
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 

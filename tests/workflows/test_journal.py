@@ -29,13 +29,9 @@ from embedq.storage.read import journal as journal_queries
 from embedq.testing import Crash, Sandbox
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
-from tests.workflows.test_waits import gather_in_two_runs
+from tests.workflows.journals import gather_in_two_runs, rows
 
 ONCE = RetryPolicy(max_attempts=1)
-
-
-def rows(app, table):
-    return app.backend.reader.read(lambda db: db.execute(f"SELECT * FROM {table}").fetchall())
 
 
 # Errors of steps

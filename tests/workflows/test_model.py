@@ -6,7 +6,7 @@ EMBEDQ_TEST_LONG=1 runs 3,000 seeds.
 import pytest
 
 from tests import storages
-from tests.reliability.test_engine_model import LONG, silence  # noqa: F401
+from tests.reliability.model_settings import LONG, silence  # noqa: F401
 from tests.workflows.model.faults import FAULTS
 from tests.workflows.model.scenarios import Mismatch, build, check
 

@@ -18,11 +18,10 @@ from embedq import (
 )
 from embedq.cli.exits import Exit
 from tests.cli.conftest import Command
-from tests.ipc.test_released import start  # noqa: F401
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.web.browser import open_page
 from tests.web.harness import TOKEN, Client, links, text_of
-from tests.web.test_browser import open_page
 from tests.workflows.conftest import Service
 
 MARKUP = '"><script>alert(1)</script>'
@@ -111,7 +110,7 @@ def test_client_and_command_repeat_a_finished_step(location, broker, run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["0.5.0"], indirect=True)
-def test_older_host_reopens_a_failure_but_no_finished_step(start, path):  # noqa: F811
+def test_older_host_reopens_a_failure_but_no_finished_step(start, path):
     start("old", "host")
     with Broker(path) as other:
         job = other.job(lambda: step("sign", int) or wait_for("ok", timeout=0), name="job")
@@ -140,7 +139,7 @@ def order():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["0.5.0"], indirect=True)
-def test_older_worker_keeps_a_handled_failure_and_repeats_a_step(start, path):  # noqa: F811
+def test_older_worker_keeps_a_handled_failure_and_repeats_a_step(start, path):
     with Broker(path, role="host") as host:
         old = start("old", "client")
         old(f"exec({OLDER_ORDER!r}), broker.start()")
@@ -153,7 +152,7 @@ def test_older_worker_keeps_a_handled_failure_and_repeats_a_step(start, path):  
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["0.4.0", "0.3.0"], indirect=True)
-def test_older_host_redrives_but_refuses_to_reopen(start, path):  # noqa: F811
+def test_older_host_redrives_but_refuses_to_reopen(start, path):
     start("old", "host")
     with Broker(path) as other:
         waiting = other.job(lambda: wait_for("never"), name="waiting").enqueue()
@@ -173,7 +172,7 @@ def test_older_host_redrives_but_refuses_to_reopen(start, path):  # noqa: F811
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["0.4.0", "0.3.0"], indirect=True)
-def test_older_client_reads_first_as_a_gather(start, path):  # noqa: F811
+def test_older_client_reads_first_as_a_gather(start, path):
     with Broker(path) as host:
         job = host.job(lambda: embedq.first("race", signals=["stop"]), name="job")
         handle, old = in_state(job.enqueue(), "suspended"), start("old", "client")

@@ -21,28 +21,9 @@ from embedq import (
     wait_for,
 )
 from tests.workflows.conftest import Service
-
-ONCE = RetryPolicy(max_attempts=1)
+from tests.workflows.redrives import ONCE, WORK, failed, flaky_job, redrive
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
-
-
-def redrive(app, box, handle, **options):
-    assert app.jobs.redrive([handle.id], **options) == [handle.id]
-    box.run_until_idle()
-    return handle.status()
-
-
-def flaky_job(app):
-    """Return a job that fails once, and then returns its number of runs."""
-    service = Service(failures=1)
-    return app.job(lambda: service(), name="flaky", retry=ONCE)  # noqa: PLW0108
-
-
-def failed(box, handle):
-    box.run_until(lambda: handle.status().finished)
-    assert handle.status().state == "failed"
-    return handle
 
 
 def test_redrive_gives_a_loop_of_retries_all_its_attempts_again(app, box):
@@ -172,21 +153,6 @@ def rejecting_job(app, work):
         raise Reject("the work has failed")
 
     return app.job(job, name="job")
-
-
-def caught_before_a_wait(service):
-    try:
-        return step("work", service)
-    finally:
-        sleep("pause", 1)
-
-
-WORK = {
-    "gather": lambda child, _: gather("work", [child.call()])[0],
-    "first": lambda child, _: first("work", signals=["stop"], calls=[child.call()])[1],
-    "final": lambda _, service: step.using(retry=ONCE)("work", service),
-    "caught": lambda _, service: caught_before_a_wait(service),
-}
 
 
 @pytest.mark.parametrize("kind", WORK)

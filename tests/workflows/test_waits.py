@@ -28,6 +28,7 @@ from embedq import (
 )
 from embedq.storage.read import workflows
 from embedq.testing import Sandbox
+from tests.workflows.journals import gather_in_two_runs
 
 ONCE = RetryPolicy(max_attempts=1)
 with_transaction = None
@@ -340,13 +341,6 @@ def test_changed_calls_are_reported(app, box):
     handle = app.job(lambda: gather("all", [child.call() for _ in todo]), name="parent").enqueue()
     with pytest.raises(JobFailed, match="a gather of 0 calls, but it was a gather of 2 calls"):
         handle.result()
-
-
-def gather_in_two_runs(app, first, second):
-    """Enqueue a job that passes other calls to its gather when it is resumed."""
-    runs = [first]
-    job = app.job(lambda: gather("all", runs.pop() if runs else second), name="parent")
-    return job.enqueue()
 
 
 @pytest.mark.parametrize(

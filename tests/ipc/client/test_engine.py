@@ -19,14 +19,15 @@ from embedq.clock import SystemClock
 from embedq.errors import LimitExceeded, StaleLease, StoreClosed, UsageError
 from embedq.events import Notice
 from embedq.ipc import protocol
-from embedq.ipc.client.engine import RemoteEngine, RemoteEvents
-from embedq.ipc.client.handles import HeldLeases, RemoteGroup, RemoteQueue
+from embedq.ipc.client.engine import RemoteEvents
+from embedq.ipc.client.handles import HeldLeases
 from embedq.ipc.client.releases import PendingReleases
 from embedq.ipc.protocol import SettleAndClaim
 from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import Stored
+from tests.ipc.client.connected import Client
 from tests.ipc.conftest import Host
 from tests.ipc.scripted import ScriptedHost, ScriptedHosts
 from tests.polling import wait_until
@@ -45,20 +46,6 @@ size_limits = pytest.mark.parametrize(
     ],
     indirect=["route"],
 )
-
-
-class Client:
-    """A connected RemoteEngine with handles for the host's queue and group."""
-
-    def __init__(self, host: Host) -> None:
-        self.host = host
-        self.engine = RemoteEngine(host.client_path, limits=host.engine.limits)
-        self.engine.open(20)
-        self.queue: RemoteQueue = self.engine.declare("orders", {})
-        self.group: RemoteGroup = self.engine.group(self.queue)
-
-    def nothing_is_held(self) -> bool:
-        return not self.host.group.leases and not self.engine.held_leases.present()
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.request_table import PendingRequest, RequestTable
 from embedq.ipc.client.window import SendWindow
 from embedq.ipc.host.router import RouterSocket
-from tests.ipc.test_features import host as released_host
+from tests.ipc.released_host import host as released_host
 from tests.polling import async_wait_until, wait_until
 from tests.processes import TIMEOUT_S
 from tests.released import VERSIONS

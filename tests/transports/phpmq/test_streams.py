@@ -27,7 +27,7 @@ from embedq_transports.phpmq.wire import (
     encode,
 )
 from tests.transports import wire_checks
-from tests.transports.phpmq import test_wire
+from tests.transports.phpmq.vector_checks import assert_is_read, assert_is_written
 from tests.transports.phpmq.vectors import BY_NAME, VECTORS
 
 FORMS = [Form(width, separator) for width in (32, 35, 36) for separator in (b"", b"\n", b"\r\n")]
@@ -253,9 +253,9 @@ def test_lengths_with_their_digits_reversed_are_caught(monkeypatch):
     message = Publish(b"Foo", b"Hello World")
     assert ServerWire(form=Form()).feed(encode(message)) == [message]
     with pytest.raises(AssertionError):
-        test_wire.test_a_vector_is_written(BY_NAME["V01"])
+        assert_is_written(BY_NAME["V01"])
     with pytest.raises(AssertionError):
-        test_wire.test_a_vector_is_read(BY_NAME["V01"])
+        assert_is_read(BY_NAME["V01"])
 
 
 @pytest.mark.parametrize("form", [Form(), Form(36, b"\r\n")])

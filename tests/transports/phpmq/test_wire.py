@@ -27,6 +27,7 @@ from embedq_transports.phpmq.wire import (
     seconds_left,
 )
 from tests.transports import wire_checks
+from tests.transports.phpmq.vector_checks import assert_is_read, assert_is_written, coded, wire_for
 from tests.transports.phpmq.vectors import (
     BIG,
     BY_NAME,
@@ -34,7 +35,6 @@ from tests.transports.phpmq.vectors import (
     V45_HEADER,
     V45_SHA256,
     VECTORS,
-    Vector,
 )
 
 IDS = [vector.name for vector in VECTORS]
@@ -43,32 +43,20 @@ LF, CRLF = Form(36, b"\n"), Form(32, b"\r\n")
 HEADER = b"H0100102P01%029d"
 
 
-def coded(events: list[Event]) -> list[Event | FaultCode]:
-    return [event.code if isinstance(event, Fault) else event for event in events]
-
-
 def only_fault(events: list[Event]) -> Fault:
     (fault,) = events
     assert isinstance(fault, Fault)
     return fault
 
 
-def wire_for(vector: Vector) -> ClientWire | ServerWire:
-    return ClientWire(form=vector.form or Form()) if vector.from_server else ServerWire()
-
-
 @pytest.mark.parametrize("vector", VECTORS, ids=IDS)
 def test_a_vector_is_read(vector):
-    wire = wire_for(vector)
-    events = [event for piece in vector.pieces for event in wire.feed(piece)]
-    assert coded([*events, *wire.end()]) == vector.events
-    assert wire.form == vector.form
+    assert_is_read(vector)
 
 
 @pytest.mark.parametrize("vector", CANONICAL, ids=lambda vector: vector.name)
 def test_a_vector_is_written(vector):
-    written = b"".join(encode(message, vector.form) for message in vector.events)
-    assert written == vector.data
+    assert_is_written(vector)
 
 
 def test_the_vector_of_five_mebibytes_is_read_and_written():

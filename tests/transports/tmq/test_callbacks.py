@@ -16,7 +16,7 @@ from embedq_transports.tmq import Reply, callbacks
 from tests.interop.tmq_client import DELIVERY, RESPONSE, Frame, TmqClient
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.transports.tmq.test_pull_responses import sync
+from tests.transports.tmq.commands import sync
 
 URL = "tmq://127.0.0.1:0"
 

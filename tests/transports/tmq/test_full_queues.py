@@ -10,7 +10,7 @@ from embedq import Broker
 from embedq_transports.tmq.frames import Content
 from tests.interop.tmq_client import SERVER, Frame
 from tests.polling import wait_until
-from tests.transports.tmq.test_queues import OK
+from tests.transports.tmq.commands import OK
 
 pytestmark = pytest.mark.queue("mine/1", max_length=1)
 

@@ -6,8 +6,7 @@ import pytest
 
 from tests.interop.tmq_client import RESPONSE, Frame, TmqClient
 from tests.polling import wait_until
-
-NOT_FOUND = 404
+from tests.transports.tmq.commands import sync
 
 
 @pytest.fixture
@@ -26,11 +25,6 @@ def member(connect):
         return client
 
     return member
-
-
-def sync(client: TmqClient) -> TmqClient:
-    assert client.command(602, "no such channel") == NOT_FOUND
-    return client
 
 
 def push_request(producer: TmqClient, id: bytes, body: bytes = b"?") -> None:

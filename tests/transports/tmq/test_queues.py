@@ -11,8 +11,15 @@ from embedq.platform.sockets import reset_at_close
 from tests.interop.tmq_client import JOIN, SERVER, Frame, TmqClient
 from tests.platforms import needs_reset
 from tests.polling import wait_until
-
-OK, NOT_FOUND, UNAUTHORIZED, UNACCEPTABLE, DUPLICATE, LIMIT = 200, 404, 401, 406, 481, 482
+from tests.transports.tmq.commands import (
+    DUPLICATE,
+    LIMIT,
+    NOT_FOUND,
+    OK,
+    UNACCEPTABLE,
+    UNAUTHORIZED,
+    sync,
+)
 
 
 def bodies(client: TmqClient, count: int) -> list[bytes]:
@@ -21,12 +28,6 @@ def bodies(client: TmqClient, count: int) -> list[bytes]:
 
 def counted(listener: BrokerListener, what: str) -> int:
     return listener.stats.counts.get(what, 0)
-
-
-def sync(client: TmqClient) -> TmqClient:
-    """Wait for the client's pushes to be stored, by sending a command after them."""
-    assert client.command(602, "no such channel") == NOT_FOUND
-    return client
 
 
 def test_push_reaches_all_members_and_only_the_first_has_fa(orders, connect):

@@ -8,7 +8,7 @@ import pytest
 
 from embedq.net import Identity
 from tests.interop.tmq_client import CLIENT, Frame
-from tests.transports.tmq.test_pull_responses import sync
+from tests.transports.tmq.commands import sync
 
 REDIRECT = 0x15
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.interop.tmq_client import TmqClient
 from tests.transports.listening_processes import listening_processes
-from tests.transports.tmq.test_queues import NOT_FOUND, OK, sync
+from tests.transports.tmq.commands import NOT_FOUND, OK, sync
 
 pytestmark = pytest.mark.slow
 REMOVE_QUEUE = 611

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-import json
-
 import pytest
 
 from embedq import Broker, TransportNotFound
@@ -16,6 +12,7 @@ from embedq_transports import zbus
 from embedq_transports.zbus import ZBUS
 from tests.transports.zbus.clients import Http, Ws
 from tests.transports.zbus.conftest import URL
+from tests.transports.zbus.signatures import response_status, signed
 from tests.transports.zbus.vectors import API_KEY, SECRET
 
 
@@ -36,20 +33,6 @@ def guarded(broker, tokens, open_clients):
         return end
 
     return guarded
-
-
-def signed(message, key: str = API_KEY, secret: str = SECRET):
-    """Sign the whole message as compact JSON with sorted keys, like the 2018 clients."""
-    message["headers"]["apiKey"] = key
-    text = json.dumps(message, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
-    mac = hmac.new(secret.encode(), text.encode(), hashlib.sha256)
-    message["headers"]["signature"] = mac.hexdigest()
-    return message
-
-
-def response_status(client: Ws, message) -> int:
-    client.send_json(message)
-    return client.next()["status"]
 
 
 def test_missing_credentials_are_reported_like_the_original_server(guarded):

@@ -7,7 +7,7 @@ import pytest
 from embedq.net import Identity
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.test_auth import response_status, signed
+from tests.transports.zbus.signatures import response_status, signed
 from tests.transports.zbus.websocket_frames import frame
 
 #: What RpcServer in zbus.js 1.0.5 sends after it connects, without waiting for responses.

@@ -16,7 +16,7 @@ from embedq_transports.zbus.metadata import METADATA_QUEUE
 from tests.polling import wait_until
 from tests.transports.zbus.clients import Ws
 from tests.transports.zbus.conftest import URL
-from tests.transports.zbus.test_auth import response_status, signed
+from tests.transports.zbus.signatures import response_status, signed
 
 
 def restarted(path, *commands):

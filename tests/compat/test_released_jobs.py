@@ -1,9 +1,6 @@
 """Limits, unique keys and schedules beside a process of release 0.2.0."""
 
 import os
-import subprocess
-import sys
-from contextlib import contextmanager
 
 import pytest
 
@@ -13,33 +10,6 @@ from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
-PROGRAM = """
-from embedq import Broker
-broker = Broker("q.db")
-send = broker.job(lambda tenant: tenant, name="send", queue="q")
-broker.job(lambda: None, name="tidy", queue="q")
-{}
-print("ready", flush=True)
-input()
-"""
-
-
-@pytest.fixture
-def released(release_envs, path):
-    @contextmanager
-    def run(code):
-        command = [sys.executable, "-c", PROGRAM.format(code)]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        env = release_envs["0.2.0"]
-        with subprocess.Popen(command, cwd=path.parent, env=env, **pipes) as process:
-            try:
-                processes.lines_until(process, "ready")
-                yield
-            finally:
-                processes.kill(process)
-
-    return run
-
 
 def declare(broker):
     broker.job(lambda: None, name="tidy", queue="q")
@@ -47,18 +17,18 @@ def declare(broker):
     return broker.job(lambda tenant: tenant, name="send", queue="q", **limits)
 
 
-def test_limit_applies_to_the_calls_of_a_released_producer(released, path):
+def test_limit_applies_to_the_calls_of_a_released_producer(released_process, path):
     with Broker(path) as broker:
         declare(broker)
-        with released("[send.enqueue(tenant) for tenant in 'aaab']"):
+        with released_process("[send.enqueue(tenant) for tenant in 'aaab']"):
             wait_until(lambda: broker.jobs.list()[0].finished)
         states = [job.state for job in broker.jobs.list()]
         assert states == ["succeeded", "queued", "queued", "succeeded"]
 
 
-def test_released_process_does_not_restore_a_removed_schedule(released, path):
+def test_released_process_does_not_restore_a_removed_schedule(released_process, path):
     declarations = "for name in 'ab': broker.schedule(every=0.1, name=name, args=[name])(send)"
-    with Broker(path) as broker, released(f"{declarations}\nbroker.start()"):
+    with Broker(path) as broker, released_process(f"{declarations}\nbroker.start()"):
         wait_until(lambda: len(broker.jobs.schedules()) == 2)
         broker.jobs.remove_schedule("a")
         count = len(broker.jobs.list(limit=1000))
@@ -67,8 +37,8 @@ def test_released_process_does_not_restore_a_removed_schedule(released, path):
         assert [each.name for each in broker.jobs.schedules()] == ["b"]
 
 
-def test_released_host_refuses_only_the_features_that_it_lacks(released, path):
-    with released("broker.queue('q').stats()"), Broker(path) as broker:
+def test_released_host_refuses_only_the_features_that_it_lacks(released_process, path):
+    with released_process("broker.queue('q').stats()"), Broker(path) as broker:
         job = declare(broker)
         with pytest.raises(UnsupportedOption):
             broker.jobs.set_schedule("s", job, "@daily", args=["a"])
@@ -82,19 +52,19 @@ def test_released_host_refuses_only_the_features_that_it_lacks(released, path):
         assert broker.queue("q").dead.redrive(strict=True) == []
 
 
-def test_worker_applies_a_lower_attempt_limit_beside_a_released_host(released, path):
+def test_worker_applies_a_lower_attempt_limit_beside_a_released_host(released_process, path):
     broker = Broker(path)
     broker.job(lambda: None, name="tidy", queue="q")
     broker.job(lambda: 1 / 0, name="divide", queue="q", retry=RetryPolicy(max_attempts=1))
     code = "broker = Broker('q.db'); broker.queue('q').put({'job': 'divide'}); broker.start()"
-    with released(code), broker:
+    with released_process(code), broker:
         assert broker.backend.host_pid != os.getpid()
         wait_until(lambda: broker.jobs.list(state="failed"))
         assert broker.jobs.list()[0].attempts == 1
 
 
-def test_search_on_a_released_host_names_the_search_as_unsupported(released, path):
-    with released("send.enqueue('a')"), Broker(path) as broker:
+def test_search_on_a_released_host_names_the_search_as_unsupported(released_process, path):
+    with released_process("send.enqueue('a')"), Broker(path) as broker:
         for method in (broker.jobs.list, broker.jobs.counts):
             with pytest.raises(UnsupportedOption, match="searching"):
                 method(search="a")

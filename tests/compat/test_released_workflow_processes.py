@@ -17,8 +17,6 @@ from embedq import (
     step,
     wait_for,
 )
-from tests.ipc.test_released import start  # noqa: F401
-from tests.jobs.test_released_processes import released  # noqa: F401
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -31,28 +29,28 @@ assert broker.queue("parents").stats().group("default").delayed == 1
 """
 
 
-def test_released_client_reads_a_suspended_job(released, path):  # noqa: F811
+def test_released_client_reads_a_suspended_job(released_process, path):
     with Broker(path) as broker:
         handle = broker.job(lambda: wait_for("ok"), name="parent", queue="parents").enqueue()
         wait_until(lambda: handle.status().state == "suspended")
-        with released(READER.format(handle.id)):
+        with released_process(READER.format(handle.id)):
             (status,) = broker.backend.admin.delivery_status(
                 "parents", [broker.backend.ids.decode(handle.id)]
             )
             assert (status.state, status.attempts, status.retry_at_ms) == ("waiting", 0, None)
 
 
-def test_released_worker_runs_the_children(released, path):  # noqa: F811
+def test_released_worker_runs_the_children(released_process, path):
     broker = Broker(path)
     send = broker.job(lambda tenant: None, name="send", queue="q")
     parent = broker.job(lambda: gather("all", map(send.call, range(50))), name="parent")
     broker.consumers.keep(["parent"])
-    with broker, released("broker.start()"):
+    with broker, released_process("broker.start()"):
         assert parent.enqueue().result(TIMEOUT_S) == list(range(50))
 
 
-def test_released_host_refuses_waits_and_signals(released, path):  # noqa: F811
-    with released("broker.queue('q').stats()"), Broker(path) as broker:
+def test_released_host_refuses_waits_and_signals(released_process, path):
+    with released_process("broker.queue('q').stats()"), Broker(path) as broker:
         job = broker.job(lambda: sleep("s", 1), name="job", retry=RetryPolicy(max_attempts=1))
         handle = job.enqueue()
         with pytest.raises(JobFailed, match="UnsupportedOption"):
@@ -99,7 +97,7 @@ def host(path):
 
 
 @pytest.fixture
-def worker(host, start):  # noqa: F811
+def worker(host, start):
     """A released process that runs `JOBS` as a client of the current host."""
     process = start("old", "client")
     process(f"exec({JOBS!r}), broker.start()")
@@ -149,7 +147,7 @@ def test_released_worker_fails_a_job_that_is_cancelled_with_cleanup(host, worker
 
 
 @without_a_journal
-def test_released_client_reads_jobs_in_a_backoff_and_in_a_cleanup(host, start):  # noqa: F811
+def test_released_client_reads_jobs_in_a_backoff_and_in_a_cleanup(host, start):
     hourly = RetryPolicy(base="1h", cap="1h", jitter="none")
 
     @host.job(name="pay")
@@ -172,7 +170,7 @@ def test_released_client_reads_jobs_in_a_backoff_and_in_a_cleanup(host, start): 
 
 
 @pytest.fixture
-def client(start, path):  # noqa: F811
+def client(start, path):
     """A current process whose host is the release."""
     start("old", "host")
     with Broker(path, role="client") as broker:
