@@ -59,7 +59,7 @@ def test_consumers_continue_if_the_standby_lacks_their_queue_or_group(server, st
     server.copy_to_standby()
 
     monkeypatch.setenv("EMBEDQ_PATH", on_another_machine(url))
-    application = importlib.import_module("tests.app.postgres_pools")
+    application = importlib.import_module("tests.postgresql.pools")
     stack.callback(sys.modules.pop, application.__name__)
     broker, jobs, received = application.broker, application.JOBS, []
     names = [job.queue for job in jobs]

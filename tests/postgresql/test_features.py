@@ -137,7 +137,7 @@ def end_host(url):
 
 @every_route
 def test_pools_survive_a_change_of_host(url, other_machine, tmp_path, route):
-    from tests.app import postgres_shop as shop
+    from tests.postgresql import shop
 
     def enter(jobs, name):
         gates = [tmp_path / f"{name}{number}" for number in range(len(jobs))]
