@@ -13,7 +13,7 @@ import pytest
 import embedq
 from embedq import Broker, InvalidPayload, JobFailed, JobStatus, RetryPolicy
 from embedq.jobs import dispatch
-from tests.jobs.deploy import declare_in_worker, deploy
+from tests.jobs.deploy import declare_in_worker
 from tests.processes import TIMEOUT_S
 from tests.web.api_harness import Api
 
@@ -65,22 +65,14 @@ def _no_earlier_warnings(monkeypatch):
     monkeypatch.setattr(dispatch, "_warned", set(), raising=False)
 
 
-@pytest.fixture(params=["host", "client"])
-def start(request, job_location):
-    brokers = []
-
+@pytest.fixture
+def start(deploy_pool):
     def run(pool):
-        if request.param == "client":
-            brokers.append(Broker(job_location, role="host", durability="normal"))
-            brokers[0].wait_until_served()
-        broker, jobs = deploy(declare, pool)
-        brokers.append(broker)
+        broker, jobs = deploy_pool(declare, pool)
         broker.start()
         return broker, *jobs
 
-    yield run
-    for broker in reversed(brokers):
-        broker.stop()
+    return run
 
 
 @pytest.fixture

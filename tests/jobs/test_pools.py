@@ -12,7 +12,7 @@ from importlib import import_module
 import pytest
 
 from embedq import Broker, JobStatus, RetryPolicy, current_job
-from tests.jobs.deploy import declare_in_worker, deploy, folder
+from tests.jobs.deploy import declare_in_worker, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -75,23 +75,16 @@ def handled(broker):
     return broker.get_job(call.id).result(TIMEOUT_S)
 
 
-@pytest.fixture(params=["host", "client"])
-def start(request, job_location):
+@pytest.fixture
+def start(deploy_pool):
     """A function that starts a broker inside a request, whose id must not reach any job."""
-    brokers = []
 
     def run(pool):
-        if request.param == "client":
-            brokers.append(Broker(job_location, role="host", durability="normal"))
-            brokers[0].wait_until_served()
-        broker, jobs = deploy(declare, pool)
-        brokers.append(broker)
+        broker, jobs = deploy_pool(declare, pool)
         within("startup", broker.start)
         return broker, *jobs
 
-    yield run
-    for broker in reversed(brokers):
-        broker.stop()
+    return run
 
 
 @pytest.mark.parametrize("pool", POOLS)
