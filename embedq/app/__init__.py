@@ -1,1 +1,17 @@
-"""The application API: Broker and Queue, their settings, and the host and client roles."""
+"""The application API: Broker and Queue, their settings, and the host and client roles.
+
+Modules by subject:
+
+- Public classes: `broker`, `queue`, `group`, `worker_info`.
+- Settings and options: `settings`, `options`, `spark_options`.
+- Opening a database: `backend`, `runtime`, `roles`, `host`, `client`.
+- Failover: `failover`, `host_preference`.
+- Sidecars: `sidecar`, `sidecar_launcher`, `worker_sidecar`.
+- Start and stop: `lifecycle`, `lifespan`, `backlog`, `failed_exit`.
+- Waiting for queues and burst mode: `join`, `burst`.
+- Producing messages: `batches`, `named_calls`, `body_sampler`, `outbox`.
+- Background services: `listeners`, `folder_watch`, `process_reporter`.
+- Backups and copies: `backup`, `database_copy`.
+- Notebooks and uWSGI: `redefinition`, `uwsgi`.
+- Released import paths: `status_reader`.
+"""

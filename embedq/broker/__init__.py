@@ -11,4 +11,25 @@ Terms used throughout the package:
 - A *suspect* is a message that was being handled when its worker or host process died.
 - A group's *floor* is a seq at or below which the group has no unsettled messages.
 - P1 to P10 are the delivery guarantees in docs/guarantees.md.
+
+Modules by subject:
+
+- The engine and its state: `host`, `engine`, `core`, `state`, `batching`.
+- Interfaces for hosts and clients: `backend`, `admin`, `features`, `aio`, `async_variant`.
+- Queues and groups: `registry`, `queue_defaults`, `deletion`, `group_declarations`,
+  `group_starts`, `group_removal`, `offsets`.
+- Puts: `put`, `multi_put`, `encoding`, `debounce`, `staging`, `outbox`.
+- Calls that a client resends: `idempotence`, `call_records`.
+- Delivery order: `ready`, `refill`, `scan_starts`, `successors`, `limits`.
+- Claims and leases: `claim`, `single`, `large_bodies`, `leases`, `prefetched`, `recalls`.
+- Settlement: `delivery`, `dispositions`, `settle`, `acks`.
+- Retries and dead letters: `retries`, `attempt_limits`, `declared_limits`, `dead_letters`,
+  `imported`.
+- Recovery after a crash: `lease_recovery`, `interruptions`, `crash_reports`.
+- Maintenance and removal of messages: `maintenance`, `expiry`, `purge`, `gaps`.
+- Waiting: `join`, `idle`, `stalls`, `store_waits`.
+- Jobs and schedules: `jobs`.
+- Statistics and logs: `monitoring`, `failure_log`.
+- Redaction of secrets: `redaction`, `redaction_rules`, `redactor`.
+- Released import paths: `endings`.
 """
