@@ -49,9 +49,7 @@ def test_docstrings_describe_exactly_the_declared_options():
 
 
 def test_hint_for_an_unknown_option_lists_the_declared_ones(broker, queue):
-    listed = hint_for_unknown_option(queue.consumer)
-    assert sorted(listed) == sorted(ConsumerOptions.__annotations__)
-    assert listed[:3] == ["group", "concurrency", "timeout"]
+    assert hint_for_unknown_option(queue.consumer) == list(ConsumerOptions.__annotations__)
     assert hint_for_unknown_option(broker.job) == list(JobOptions.__annotations__)
 
 
