@@ -21,7 +21,7 @@ _POSITIONS: Final = json_list("expires", "seq", "CAST(queue AS BIGINT)")
 
 
 def expired(db: Connection, now: int, limit: int, after: Position) -> list[tuple[int, int]]:
-    """Implement `Store.expired`."""
+    """Return (seq, queue) of unsettled, expired messages after a position, oldest first."""
     found: list[list[int]] = []
     for query, start in ((sql.EXPIRED_AT, after), (sql.EXPIRED, after[:1])):
         (rows,) = db.execute(
