@@ -15,7 +15,7 @@ from embedq.broker.state import Waiters
 from embedq.cli.program import program
 from embedq.storage.ops import Start
 from embedq.storage.read import queries
-from embedq.storage.sql_store import SqlStore
+from embedq.storage.store import Store
 from tests.processes import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
@@ -80,7 +80,7 @@ def test_claims_are_full_again_after_a_burst_of_large_bodies(rows):
 
 def test_commit_of_a_claim_reads_its_small_bodies(rows, monkeypatch):
     rows.put_many([SMALL] * 400)
-    monkeypatch.setattr(SqlStore, "messages", None)
+    monkeypatch.setattr(Store, "messages", None)
     assert sum(map(len, drain(rows))) == 400
 
 
