@@ -203,7 +203,8 @@ def test_idle_consumer_does_not_poll(env, gate):
     gate.go.set()
     env.put(b"0")
     env.until(env.drained)
-    env.until(lambda: manager._notifier.idle_monitor and env.group.waiters)
+    claims = 4 if gate.handler == gate.thread else 1  # Tasks share one claim.
+    env.until(lambda: manager._notifier.idle_monitor and len(env.group.waiters) == claims)
     calls = []
     manager.monitor.check_all = lambda: calls.append("check")
     commits = env.engine.writer.commits
