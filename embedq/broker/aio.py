@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 from zlib import crc32
 
 from embedq.broker import stalls
@@ -45,7 +45,7 @@ _PendingPut = tuple[bytes, "asyncio.Future[int]"]
 class LoopBridge:
     """Resolves one event loop's futures from other threads, with one loop wakeup per batch."""
 
-    __slots__ = ("__weakref__", "_lock", "_loop", "_pending", "_scheduled")
+    __slots__ = ("__weakref__", "_lock", "_loop", "_pending", "_scheduled", "recount_locks")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # A strong reference would keep the loop's entry in `_bridges` alive.
@@ -53,6 +53,8 @@ class LoopBridge:
         self._lock = new_lock()
         self._pending: deque[asyncio.Future[None]] = deque()
         self._scheduled = False
+        #: The lock of each queue for which a put of this loop is in `_recount_if_needed`.
+        self.recount_locks: WeakValueDictionary[QueueState, asyncio.Lock] = WeakValueDictionary()
 
     def resolve(self, future: asyncio.Future[None]) -> None:
         """Schedule a future to be resolved. Thread-safe; does nothing if the loop is closed."""
@@ -222,13 +224,26 @@ async def settle_crashed(engine: Core, leases: Sequence[Lease], cause: ErrorInfo
         await commit(engine.writer, CrashTask(engine, group, group_leases, cause))
 
 
+async def _recount_if_needed(engine: Core, queue: QueueState) -> None:
+    """Make the counts exact for a put. One loop's puts to a queue return in the order of the calls.
+
+    Concurrent recounts would end in any order. A put also waits if the counts have just become
+    exact, so that it does not overtake the puts that still wait for the lock.
+    """
+    locks = current_bridge()[1].recount_locks
+    if queue not in locks and not needs_recount(engine, queue):
+        return
+    async with locks.setdefault(queue, asyncio.Lock()):
+        if needs_recount(engine, queue):
+            await asyncio.to_thread(engine.maintenance.recount)
+
+
 async def _arun_put(
     request: PutRequest, waiter: LoopWaiter, wrap: Callable[[BoundedPut], Task] | None = None
 ) -> BoundedPut:
     """Async variant of `put.put_bounded`. Returns the task that stored the messages."""
     engine = request.engine
-    if needs_recount(engine, request.queue):
-        await asyncio.to_thread(engine.maintenance.recount)
+    await _recount_if_needed(engine, request.queue)
     warned = wrap is not None  # a client logs its own warning
     while True:
         task = request.next_task(waiter)
