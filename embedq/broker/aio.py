@@ -225,7 +225,7 @@ async def settle_crashed(engine: Core, leases: Sequence[Lease], cause: ErrorInfo
 
 
 async def _recount_if_needed(engine: Core, queue: QueueState) -> None:
-    """Make the counts exact for a put. One loop's puts to a queue return in the order of the calls.
+    """Make the counts exact for a put. One loop's puts to a queue return in call order.
 
     Concurrent recounts would end in any order. A put also waits if the counts have just become
     exact, so that it does not overtake the puts that still wait for the lock.
