@@ -45,7 +45,7 @@ _PendingPut = tuple[bytes, "asyncio.Future[int]"]
 class LoopBridge:
     """Resolves one event loop's futures from other threads, with one loop wakeup per batch."""
 
-    __slots__ = ("__weakref__", "_lock", "_loop", "_pending", "_scheduled", "recount_locks")
+    __slots__ = ("__weakref__", "_lock", "_loop", "_pending", "_scheduled", "recounts")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # A strong reference would keep the loop's entry in `_bridges` alive.
@@ -53,8 +53,8 @@ class LoopBridge:
         self._lock = new_lock()
         self._pending: deque[asyncio.Future[None]] = deque()
         self._scheduled = False
-        #: The lock of each queue for which a put of this loop is in `_recount_if_needed`.
-        self.recount_locks: WeakValueDictionary[QueueState, asyncio.Lock] = WeakValueDictionary()
+        #: The recounts that this loop's puts wait for. They refer to the loop, so they are weak.
+        self.recounts: WeakValueDictionary[Core, _SharedRecount] = WeakValueDictionary()
 
     def resolve(self, future: asyncio.Future[None]) -> None:
         """Schedule a future to be resolved. Thread-safe; does nothing if the loop is closed."""
@@ -224,18 +224,54 @@ async def settle_crashed(engine: Core, leases: Sequence[Lease], cause: ErrorInfo
         await commit(engine.writer, CrashTask(engine, group, group_leases, cause))
 
 
-async def _recount_if_needed(engine: Core, queue: QueueState) -> None:
-    """Make the counts exact for a put. One loop's puts to a queue return in call order.
+class _SharedRecount:
+    """One recount for all the puts of an event loop, which continue in the order of their calls.
 
-    Concurrent recounts would end in any order. A put also waits if the counts have just become
-    exact, so that it does not overtake the puts that still wait for the lock.
+    Separate recounts would end in any order. Cancelling a put does not affect the others.
     """
-    locks = current_bridge()[1].recount_locks
-    if queue not in locks and not needs_recount(engine, queue):
+
+    def __init__(self, engine: Core) -> None:
+        self._engine = engine
+        self._loop, self._bridge = current_bridge()
+        self._waiting: list[asyncio.Future[None]] = []
+        self._error: BaseException | None = None
+        self._loop.run_in_executor(None, self._recount).add_done_callback(self._release)
+        self._bridge.recounts[engine] = self
+
+    async def wait(self) -> None:
+        """Wait for the recount and for the earlier puts to continue. Raise the recount's error."""
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._waiting.append(future)
+        await future
+        if self._error is not None:
+            raise self._error
+
+    def _recount(self) -> None:
+        try:
+            self._engine.maintenance.recount()
+        except Exception as error:  # noqa: BLE001  # raised in each put that still waits
+            self._error = error
+
+    def _release(self, _recount: object = None) -> None:
+        """Wake the puts. New ones keep waiting until those have run, so that none overtakes."""
+        if not self._waiting:
+            del self._bridge.recounts[self._engine]
+            return
+        for future in self._waiting:
+            if not future.done():
+                future.set_result(None)
+        self._waiting.clear()
+        self._loop.call_soon(self._release)
+
+
+async def _recount_if_needed(engine: Core, queue: QueueState) -> None:
+    """Make the counts exact before a put to a bounded queue."""
+    if queue.policy.max_length is None:
         return
-    async with locks.setdefault(queue, asyncio.Lock()):
-        if needs_recount(engine, queue):
-            await asyncio.to_thread(engine.maintenance.recount)
+    if (recount := current_bridge()[1].recounts.get(engine)) is not None:
+        await recount.wait()
+    elif needs_recount(engine, queue):
+        await _SharedRecount(engine).wait()
 
 
 async def _arun_put(
