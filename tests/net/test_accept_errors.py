@@ -53,6 +53,8 @@ if sys.argv[1] == "resumes":
     until(lambda: all(each.stats.accepted for each in listeners))
 else:  # One listener must not accept with a descriptor that the other has closed.
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+    for each in listeners:  # A stopping :memory: broker would not try to accept the clients.
+        each.close()
 broker.stop()
 """
 )
