@@ -150,7 +150,8 @@ def test_row_fields_match_stored_fields() -> None:
 
 
 def test_outcome_literals_match_the_enum() -> None:
-    assert {int(number) for number in re.findall(r"outcome>=(\d+)", SOURCE)} == {FINAL}
+    statements = " ".join(STATEMENTS.values())
+    assert {int(number) for number in re.findall(r"outcome>=(\d+)", statements)} == {FINAL}
     assert f"outcome={Outcome.ACKED}," in STATEMENTS["close_acked(1)"]
     assert f"outcome={Outcome.DEAD}," in NAMED["CLOSE_DEAD"]
     assert f":outcome={Outcome.CRASHED}" in NAMED["CLOSE_EARLIER"]
