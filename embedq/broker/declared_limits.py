@@ -68,11 +68,14 @@ class DeclaredLimits:
             differing = {name: each for name, each in group.job_attempts.items() if each != latest}
             declared.latest = LimitsRecord(latest, differing)
             group.max_attempts_override = declared.limit
-            self._unsaved.add(group)
         try:
             self._save(group)
         except StorageError as error:  # consumers must be able to start on a full disk
             _log.warning("queue %r: cannot store the attempt limits: %s", group.queue.name, error)
+        finally:
+            with self._lock:
+                if declared.latest != declared.stored:
+                    self._unsaved.add(group)
 
     def withdraw(self, client: _Client) -> None:
         """Remove the declarations of a client whose session has ended. Does not block."""

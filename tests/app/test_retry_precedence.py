@@ -308,6 +308,26 @@ def test_limit_is_written_only_on_change_and_deleted_with_its_group(location, mo
     assert not stored_keys(location)
 
 
+def test_maintenance_does_not_repeat_the_write_of_a_limit(path, monkeypatch):
+    writes = []
+    execute = SaveAttemptLimits.execute
+    monkeypatch.setattr(
+        SaveAttemptLimits, "execute", lambda op, tx: (writes.append(op), execute(op, tx))
+    )
+    with open_engine(path) as engine:
+        engine.group(engine.queue("q"))
+        run = engine.writer.run
+
+        def run_after_maintenance(task):
+            monkeypatch.setattr(engine.writer, "run", run)
+            engine.attempt_limits.save()
+            run(task)
+
+        monkeypatch.setattr(engine.writer, "run", run_after_maintenance)
+        engine.attempt_limits.declare(engine.queue("q").groups[0], None, 2, {})
+    assert len(writes) == 1
+
+
 def test_consumer_starts_on_a_full_disk_and_its_limit_is_stored_later(path, monkeypatch, caplog):
     def fail(*_):
         raise StoreFull("the disk is full")
