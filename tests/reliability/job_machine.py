@@ -178,7 +178,7 @@ class JobMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.having("failed"))
     @rule()
     def redrive(self) -> None:
-        old = [letter.seq for letter in self.engine.store.dead(self.queue.id, 0, 999)]
+        old = sorted(letter.seq for letter in self.engine.store.dead(self.queue.id, 0, 999))
         new = self.engine.admin.redrive(QUEUE, DeadLetterFilter(), "test")
         for before in old:
             if not self.holders(self.jobs[before].key):

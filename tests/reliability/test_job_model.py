@@ -74,6 +74,19 @@ def test_scenario_passes_without_a_fault(storage):
     run_scenario(storage)
 
 
+def test_model_redrives_in_put_order():
+    machine = JobMachine()
+    try:
+        machine.enqueue([None, None])
+        machine.claim(2)
+        machine.settle(0, "failed")  # The newer job fails first.
+        machine.settle(1, "failed")
+        machine.redrive()
+        machine.jobs_match()
+    finally:
+        machine.teardown()
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.essential(windows=False)
 def test_machine_detects_planted_fault(monkeypatch, fault):
