@@ -315,6 +315,19 @@ def released_env(release_envs):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    _fix_default_examples(config)
+    _shorten_temporary_paths(config)
+
+
+def _fix_default_examples(config: pytest.Config) -> None:
+    """Give the default tests the Hypothesis examples of CI. Other runs try random ones."""
+    tiers = config.pluginmanager.get_plugin("tests.tiers")
+    has_jitter = config.pluginmanager.has_plugin("tests.jitter")
+    if tiers is not None and tiers.tier_of(config) == "default" and not has_jitter:
+        hypothesis.settings.load_profile("ci")
+
+
+def _shorten_temporary_paths(config: pytest.Config) -> None:
     """Put `tmp_path` under /tmp on macOS, where the default is too long for a socket's path."""
     if MACOS and not config.option.basetemp:
         # /tmp is a link to /private/tmp. The longer prefix gives the emulation the same length.
