@@ -59,7 +59,6 @@ def logged_errors(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def test_message_is_redelivered_if_the_deliver_callback_raises(broker, caplog):
     queue = broker.queue("q", bytes)
-    queue.put_many([b"%d" % n for n in range(6)])
     got: list[bytes] = []
     planted = [AttributeError("planted")]
 
@@ -71,6 +70,7 @@ def test_message_is_redelivered_if_the_deliver_callback_raises(broker, caplog):
 
     transport = HookTransport(lambda site: site.broker.subscribe("q", deliver))
     listener = broker.listen("lines://127.0.0.1:0", transport=transport)
+    queue.put_many([b"%d" % n for n in range(6)])  # The listener has its URL only after the bind.
     wait_until(lambda: queue.stats().stored == 0)
     assert sorted(got) == [b"%d" % n for n in range(6)]
     (message,) = logged_errors(caplog)
