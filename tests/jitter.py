@@ -9,7 +9,7 @@ import random
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -71,6 +71,18 @@ def delayed(function, seconds):
     async def call(*args):
         await asyncio.sleep(seconds)
         return await function(*args)
+
+    return call
+
+
+def first_call_delayed(function, seconds):
+    """Return a function whose first call starts `function` late, to widen a race."""
+    delays = [seconds]
+
+    def call(*args):
+        with suppress(IndexError):
+            _sleep(delays.pop())
+        return function(*args)
 
     return call
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import time
 import weakref
 from contextlib import ExitStack, closing
 
@@ -10,6 +9,7 @@ import pytest
 
 from embedq import Broker, StoreFailed
 from embedq.message import Draft
+from tests.jitter import first_call_delayed
 from tests.net.client import Client
 from tests.net.lines import LINES
 from tests.polling import wait_until
@@ -27,15 +27,13 @@ def recounts():
 def host(broker, monkeypatch, recounts):
     """A host with inexact counts, as after a crash. Its first recount is the slowest."""
     maintenance = broker.backend.maintenance
-    recount = maintenance.recount
+    recount = first_call_delayed(maintenance.recount, 0.05)
 
-    def slow_recount():
+    def counted_recount():
         recounts.append(None)
-        if len(recounts) == 1:
-            time.sleep(0.05)
         recount()
 
-    monkeypatch.setattr(maintenance, "recount", slow_recount)
+    monkeypatch.setattr(maintenance, "recount", counted_recount)
     monkeypatch.setattr(maintenance, "recount_when_due", lambda: None)
     broker.backend.counts_exact = False
     return broker
