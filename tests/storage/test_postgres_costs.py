@@ -14,28 +14,36 @@ from embedq.storage import ops
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.schema import REQUEST_LOG_ROWS
 from embedq.storage.postgres.store import PostgresStore, open_postgres_store
+from embedq.storage.read import jobs as job_queries
 from embedq.storage.workflow_tracker import WorkflowTracker
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 
-class CountingProxy(socketserver.StreamRequestHandler):
-    """Forwards a connection, and counts the Sync and Query messages, which end a request."""
+class CountingProxy(socketserver.BaseRequestHandler):
+    """Forwards a connection, and counts the Sync and Query messages, which end a request.
+
+    A message is counted before it is read, so the count is complete when no data is unread.
+    """
 
     def handle(self):
-        with socket.socket(socket.AF_UNIX) as server, suppress(OSError):
+        self.server.clients.append(self.request)
+        with socket.socket(socket.AF_UNIX) as server, suppress(OSError, struct.error):
             server.connect(self.server.target)
             responses = threading.Thread(target=self.respond, args=(server,))
             responses.start()
-            header = self.rfile.read(4)  # the first message has no type
-            while header:
-                (size,) = struct.unpack("!i", header[-4:])
-                if header[:-4] in {b"S", b"Q"}:
-                    self.server.requests.append(header)
-                server.sendall(header + self.rfile.read(size - 4))
-                header = self.rfile.read(5)
+            self.forward(server, header_size=4)  # the first message has no type
+            while kind := self.request.recv(1, socket.MSG_PEEK):
+                if kind in {b"S", b"Q"}:
+                    self.server.requests.append(kind)
+                self.forward(server, header_size=5)
             server.shutdown(socket.SHUT_WR)
             responses.join(TIMEOUT_S)
+
+    def forward(self, server, header_size):
+        header = self.request.recv(header_size, socket.MSG_WAITALL)
+        (size,) = struct.unpack("!i", header[-4:])
+        server.sendall(header + self.request.recv(size - 4, socket.MSG_WAITALL))
 
     def respond(self, server):
         with suppress(OSError):
@@ -43,21 +51,35 @@ class CountingProxy(socketserver.StreamRequestHandler):
                 self.request.sendall(data)
 
 
+def has_unread_data(client):
+    try:
+        return bool(client.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
+    except OSError:  # the socket has no data, or is closed
+        return False
+
+
 @pytest.fixture(scope="module")
 def counted(postgres):
     """A broker, and a function that returns how many requests a call sends to PostgreSQL."""
     path = postgres.folder / ".s.PGSQL.5499"
     with socketserver.ThreadingUnixStreamServer(str(path), CountingProxy) as proxy:
-        proxy.target, proxy.requests = str(postgres.folder / ".s.PGSQL.5432"), []
+        proxy.target = str(postgres.folder / ".s.PGSQL.5432")
+        proxy.clients = []
+        proxy.requests = []
         proxy.daemon_threads = True
         threading.Thread(target=proxy.serve_forever, args=(0.01,)).start()
+
+        def requests_sent():
+            # A read does not wait for its COMMIT, so it can return before the proxy has seen it.
+            wait_until(lambda: not any(map(has_unread_data, proxy.clients)))
+            return len(proxy.requests)
 
         def count(call):
             counts = []
             for _ in range(10):  # the heartbeat and maintenance add to some of the counts
-                before = len(proxy.requests)
+                before = requests_sent()
                 call()
-                counts.append(len(proxy.requests) - before)
+                counts.append(requests_sent() - before)
             return min(counts)
 
         try:
@@ -82,11 +104,27 @@ def test_put_get_and_ack_take_one_round_trip_each(counted):
     assert count(lambda: deliveries.pop().ack()) == 1
 
 
-def test_round_trips_of_a_job_are_bounded(counted):
+def test_round_trips_of_a_job_are_bounded(counted, monkeypatch):
     broker, count = counted
-    job = broker.job(add)
-    # Two commits, and up to three reads of the job. A read has two queries and a COMMIT.
-    assert count(lambda: job.enqueue(1, 2).result(TIMEOUT_S)) <= 2 + 3 * 3
+    waits = threading.Semaphore(0)
+    is_pending = job_queries.is_pending
+
+    def check_and_let_the_job_finish(db, seq):
+        result = is_pending(db, seq)
+        waits.release()
+        return result
+
+    @broker.job
+    def finish_during_the_wait():  # a job that finishes sooner needs fewer reads
+        assert waits.acquire(timeout=TIMEOUT_S)
+
+    monkeypatch.setattr(job_queries, "is_pending", check_and_let_the_job_finish)
+    finish_during_the_wait.enqueue().result(TIMEOUT_S)  # the consumer is now running
+    commits = 2
+    reads = 3 * (2 + 1)  # each has two queries and a COMMIT
+    pending_check = 1 + 1
+    requests = count(lambda: finish_during_the_wait.enqueue().result(TIMEOUT_S))
+    assert requests <= commits + reads + pending_check
 
 
 def test_status_of_a_job_takes_two_round_trips(counted):
