@@ -2,17 +2,20 @@
 
 import asyncio
 import gc
+import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
 
-from embedq import Broker, StoreFailed
+from embedq import Broker, StoreClosed, StoreFailed
 from embedq.message import Draft
 from tests.jitter import first_call_delayed
 from tests.net.client import Client
 from tests.net.lines import LINES
 from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
 
 BODIES = [b"%d" % number for number in range(20)]
 
@@ -98,6 +101,32 @@ def test_error_of_the_recount_fails_each_waiting_put(host, monkeypatch):
         patch.setattr(host.backend.maintenance, "recount", fail)
         assert [type(each) for each in asyncio.run(put_all())] == [StoreFailed] * len(BODIES)
     assert queue.peek(100) == []
+
+
+async def call_while_puts_wait(call, queue, monkeypatch):
+    """Await `call` during a recount, and return the results of the puts that wait for it."""
+    has_returned = threading.Event()
+    monkeypatch.setattr(queue.broker.backend.maintenance, "recount", has_returned.wait)
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
+    puts = [asyncio.create_task(queue.aput(body)) for body in BODIES]
+    await asyncio.sleep(0)
+    try:
+        await asyncio.wait_for(call(), TIMEOUT_S)
+    finally:
+        has_returned.set()
+    return await asyncio.gather(*puts, return_exceptions=True)
+
+
+def test_stop_during_the_recount_fails_the_waiting_puts(host, monkeypatch):
+    queue = host.queue("bounded", bytes, max_length=100)
+    results = asyncio.run(call_while_puts_wait(host.astop, queue, monkeypatch))
+    assert [type(each) for each in results] == [StoreClosed] * len(BODIES)
+
+
+def test_waiting_puts_recreate_a_queue_that_is_deleted_during_the_recount(host, monkeypatch):
+    queue = host.queue("bounded", bytes, max_length=100)
+    asyncio.run(call_while_puts_wait(queue.adelete, queue, monkeypatch))
+    assert sorted(each.body for each in queue.peek(100)) == sorted(BODIES)
 
 
 def test_put_does_not_overtake_those_that_the_recount_has_just_woken(host):
