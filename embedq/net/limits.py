@@ -23,7 +23,7 @@ class NetLimits:
 
     # Connections
 
-    #: connections: open connections, about 10 KiB each. On Windows, all listeners share 480.
+    #: connections: open connections, each with a descriptor. On Windows, all listeners share 480.
     connections: int = 4_096
     #: connections: open connections per client address, excluding half-closed ones.
     connections_per_peer: int = 1_024
