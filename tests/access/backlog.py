@@ -9,17 +9,17 @@ import threading
 from contextlib import contextmanager
 from typing import NamedTuple
 
+import pytest
+
 from embedq import Broker
 from embedq.access.status_reader import open_reader
 from embedq.support.database_url import is_postgres_url
-from embedq.workers import prefetch
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.workers.claim_sizes import make_claim_sizes_deterministic
 
 QUEUE = "work"
 JOBS = 30
-#: With these values, a worker keeps what it has prefetched.
-SETTINGS = {"PREFETCH_S": 1e6, "HOLD_S": 1e6, "WARMUP_CALLS": 1}
 
 
 class Backlog(NamedTuple):
@@ -47,18 +47,19 @@ def busy_host(location, **options):
     ids = [each.id for each in broker.jobs.enqueue_many(map(work.call, range(JOBS)))]
     store = open_reader(str(location))
     seqs = list(map(store.ids.decode, ids))
-    with broker:
-        try:
-            broker.wait_until_served()
-            wait_until(lambda: held and broker.backend.admin.processes())
-            yield broker, Backlog(ids, held[0])
-            broker.queue(QUEUE).pause()
-        finally:
-            finish.set()
+    with pytest.MonkeyPatch.context() as patch:
+        make_claim_sizes_deterministic(patch)
+        with broker:
+            try:
+                broker.wait_until_served()
+                wait_until(lambda: held and broker.backend.admin.processes())
+                yield broker, Backlog(ids, held[0])
+                broker.queue(QUEUE).pause()
+            finally:
+                finish.set()
 
 
 if __name__ == "__main__":
-    vars(prefetch).update(SETTINGS)
     if is_postgres_url(sys.argv[1]):  # a frozen host keeps its lock, however long a test takes
         from embedq.storage.postgres import election
 

@@ -22,7 +22,7 @@ from embedq.ipc import keys
 from embedq.web.application import Dashboard
 from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
-from tests.access.backlog import SETTINGS, Backlog, busy_host
+from tests.access.backlog import Backlog, busy_host
 from tests.access.interfaces import QUEUE, Api, Commands, Metrics, Pages
 from tests.ipc.tcp import free_port
 from tests.platforms import needs
@@ -56,8 +56,6 @@ def set_timeouts(monkeypatch, seconds):
 
 @pytest.fixture(autouse=True)
 def settings(monkeypatch):
-    for name, value in SETTINGS.items():
-        monkeypatch.setattr(f"embedq.workers.prefetch.{name}", value)
     set_timeouts(monkeypatch, TIMEOUT_S)
     monkeypatch.setattr("embedq.cli.database.WAIT_S", TIMEOUT_S)
 

@@ -9,7 +9,7 @@ from embedq import Broker
 from embedq.access import observer, view
 from embedq.access.records import STATES, JobFilter
 from embedq.storage.read import job_scan, readonly
-from tests.access.backlog import QUEUE, SETTINGS, busy_host
+from tests.access.backlog import QUEUE, busy_host
 from tests.processes import TIMEOUT_S
 from tests.web.harness import TOKEN, Client
 
@@ -84,8 +84,6 @@ def test_store_and_host_scan_separate_ranges(path, monkeypatch, state):
         ranges.append((before, found.before))
         return found
 
-    for name, value in SETTINGS.items():
-        monkeypatch.setattr(f"embedq.workers.prefetch.{name}", value)
     monkeypatch.setattr(observer, "TIMEOUT_S", TIMEOUT_S)
     ranges, scan = [], job_scan.scan
     monkeypatch.setattr(job_scan, "scan", record)

@@ -11,19 +11,13 @@ from embedq.access.view import StoreView
 from embedq.ipc import keys
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.probe import HostProbe
-from tests.access.backlog import QUEUE, SETTINGS, busy_host
+from tests.access.backlog import QUEUE, busy_host
 from tests.access.interfaces import Metrics
 from tests.cli.conftest import Command
 from tests.ipc.tcp import free_port
 from tests.processes import TIMEOUT_S
 
 HISTORY = [["history"], ["jobs", "stats"]]
-
-
-@pytest.fixture(autouse=True)
-def settings(monkeypatch):
-    for name, value in SETTINGS.items():
-        monkeypatch.setattr(f"embedq.workers.prefetch.{name}", value)
 
 
 @pytest.fixture

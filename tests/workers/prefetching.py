@@ -7,7 +7,7 @@ import pytest
 
 from embedq import Delivery
 from embedq.message import Draft
-from embedq.workers import prefetch
+from tests.workers.claim_sizes import make_claim_sizes_deterministic
 from tests.workers.conftest import TIMEOUT_S, consumer_env
 
 TOTAL = 60
@@ -18,17 +18,7 @@ JSON = 2
 
 @pytest.fixture(autouse=True)
 def deterministic_sizes(monkeypatch):
-    """Make claims of 1, 4, 16, ... messages, regardless of machine speed."""
-    capacity, lock = prefetch.Prefetcher.capacity, threading.Lock()
-
-    def open_first(prefetcher):
-        with lock:
-            prefetcher.tracker.open()
-        return capacity(prefetcher)
-
-    monkeypatch.setattr(prefetch.Prefetcher, "capacity", open_first)
-    for name, value in {"PREFETCH_S": 1e6, "HOLD_S": 1e6, "WARMUP_CALLS": 1}.items():
-        monkeypatch.setattr(prefetch, name, value)
+    make_claim_sizes_deterministic(monkeypatch)
 
 
 @pytest.fixture(
