@@ -11,6 +11,7 @@ from embedq.broker.limits import limiter
 from embedq.testing import Crash, Sandbox
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.workers.claim_sizes import make_claim_sizes_deterministic
 
 
 def send(tenant: str, number: int = 0) -> str:
@@ -146,8 +147,7 @@ def test_calls_do_not_wait_forever_for_a_worker_that_has_gone(idle, monkeypatch,
 
 @pytest.mark.parametrize("limits", [{"concurrency_per_key": 1}, {"rate": "1000/h"}])
 def test_single_thread_prefetches_in_order_beside_a_limited_job(idle, monkeypatch, limits):
-    monkeypatch.setattr("embedq.workers.prefetch.PREFETCH_S", TIMEOUT_S)
-    monkeypatch.setattr("embedq.workers.prefetch.HOLD_S", TIMEOUT_S)
+    make_claim_sizes_deterministic(monkeypatch)
     group = idle.backend.group(idle.backend.declare("q", {}), "default")
     seen = {}
 

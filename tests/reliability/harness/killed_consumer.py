@@ -12,10 +12,12 @@ import time
 from embedq import Broker, Delivery
 from embedq.support.database_url import is_postgres_url
 from embedq.workers import permit_window, prefetch
+from tests.workers.claim_sizes import open_tracker_before_prefetching
 
 FATAL = 50
 POOL, OPTIONS = sys.argv[1], json.loads(sys.argv[2])
 prefetch.PREFETCH_S = prefetch.HOLD_S = 1e6
+open_tracker_before_prefetching(setattr)
 permit_window.WINDOW_S = 0  # as for a handler that takes a millisecond or more
 broker = Broker(**OPTIONS)
 
