@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 import pytest
 
 from embedq import Broker, RetryPolicy
+from embedq.broker.jobs.waiters import JobWaiters
 from embedq.storage import ops
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.schema import REQUEST_LOG_ROWS
@@ -105,6 +106,22 @@ def test_put_get_and_ack_take_one_round_trip_each(counted):
 
 
 def test_round_trips_of_a_job_are_bounded(counted, monkeypatch):
+    broker, count = counted
+    job = broker.job(add)
+    finished = set()  # nothing waits in the host, so `wake` only has to record the jobs
+    monkeypatch.setattr(JobWaiters, "wake", lambda _, seqs: finished.update(seqs))
+
+    def run_and_read_the_result():
+        before = len(finished)
+        handle = job.enqueue(1, 2)
+        wait_until(lambda: len(finished) > before)
+        handle.result(TIMEOUT_S)
+
+    # Two commits, and one read of the finished job. A read has two queries and a COMMIT.
+    assert count(run_and_read_the_result) <= 2 + 3
+
+
+def test_round_trips_of_a_wait_for_a_job_are_bounded(counted, monkeypatch):
     broker, count = counted
     waits = threading.Semaphore(0)
     is_pending = job_queries.is_pending
