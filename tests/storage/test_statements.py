@@ -150,8 +150,8 @@ def test_row_fields_match_stored_fields() -> None:
 
 
 def test_outcome_literals_match_the_enum() -> None:
-    statements = " ".join(STATEMENTS.values())
-    assert {int(number) for number in re.findall(r"outcome>=(\d+)", statements)} == {FINAL}
+    text = " ".join([SOURCE, *STATEMENTS.values()])
+    assert {int(number) for number in re.findall(r"outcome>=(\d+)", text)} == {FINAL}
     assert f"outcome={Outcome.ACKED}," in STATEMENTS["close_acked(1)"]
     assert f"outcome={Outcome.DEAD}," in NAMED["CLOSE_DEAD"]
     assert f":outcome={Outcome.CRASHED}" in NAMED["CLOSE_EARLIER"]
