@@ -17,6 +17,18 @@ POSTGRES_PARAMETERS = {"storage": "postgres", "env": "postgres", "route": "datab
 UNAVAILABLE_FIXTURES = {"release_envs", "pgbouncer"}
 #: These check that the release's own tests cover everything, so any addition would fail them.
 COVERAGE_CHECKS = {"tests/cli/test_postgres.py::test_every_command_has_a_case"}
+#: These cases depend on timing, and fail on the release's own code too if a thread is delayed.
+#: The current suite runs a repaired version of each, with the same assertions.
+REPAIRED_RACES = {
+    (
+        "tests/net/test_callback_errors.py"
+        "::test_message_is_redelivered_if_the_deliver_callback_raises"
+    ),
+    (
+        "tests/transports/tmq/test_disconnects.py"
+        "::test_pull_just_before_a_disconnect_consumes_nothing[end of file]"
+    ),
+}
 #: The number of test functions that each area must have in the selection.
 MINIMUM_FUNCTIONS = {
     "tests/workers/": 85,
@@ -85,7 +97,8 @@ def select_cases(cases):
 def select(items):
     functions = defaultdict(list)
     for item in items:
-        if UNAVAILABLE_FIXTURES.isdisjoint(item.fixturenames):
+        is_available = UNAVAILABLE_FIXTURES.isdisjoint(item.fixturenames)
+        if is_available and item.nodeid not in REPAIRED_RACES:
             functions[function_of(item)].append(item)
     return {case for cases in functions.values() for case in select_cases(cases)}
 
