@@ -13,5 +13,4 @@ Modules by subject:
 - Background services: `listeners`, `folder_watch`, `process_reporter`.
 - Backups and copies: `backup`, `database_copy`.
 - Notebooks and uWSGI: `redefinition`, `uwsgi`.
-- Released import paths: `status_reader`.
 """

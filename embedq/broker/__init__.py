@@ -31,5 +31,4 @@ Modules by subject:
 - Jobs and schedules: `jobs`.
 - Statistics and logs: `monitoring`, `failure_log`.
 - Redaction of secrets: `redaction`, `redaction_rules`, `redactor`.
-- Released import paths: `endings`.
 """

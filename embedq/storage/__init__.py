@@ -12,7 +12,6 @@ Modules by subject:
 - Files and locks: `disk`, `ownership`.
 - Backup, copy, import and export: `backup`, `copy`, `tables`.
 - Verification and repair: `verify`, `inspect`, `salvage`, `fileformat`.
-- Released import paths: `sql_store`.
 """
 
 from embedq.support.log_records import install_record_defaults as _install_record_defaults

@@ -500,7 +500,3 @@ class Store(ABC):
             f"the store {self._name} belongs to the parent process and cannot be used after fork"
         )
         immortalise(self.connection)
-
-
-#: The released name of the base class.
-SqlStore = Store

@@ -31,7 +31,6 @@ ALLOWED = {
     "embedq/jobs/step_errors/stored_errors.py:decode_error": "tests a name after a regular import",
     "embedq/jobs/step_errors/stored_errors.py:_classes": "includes a running import",
     "embedq/spark/dependencies.py:is_installed": "tests a name, and a running import counts",
-    "embedq/support/moved_modules.py:alias": "replaces the module that is being imported",
     "embedq/workers/main_module.py:load": "replaces the main module",
 }
 

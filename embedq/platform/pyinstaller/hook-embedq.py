@@ -10,8 +10,5 @@ _OPTIONAL = tuple(f"embedq.{name}" for name in "__main__ cli contrib spark testi
 
 datas, hiddenimports = collect_entry_point(ENTRY_POINTS)
 datas += collect_data_files("embedq")
-_modules = collect_submodules("embedq", lambda name: not name.startswith(_OPTIONAL))
-# PyInstaller cannot find the modules of `moved` under their released names, and would warn.
-_moved = {name.replace(".moved.", ".") for name in _modules if ".moved." in name}
-hiddenimports += [name for name in _modules if name not in _moved]
+hiddenimports += collect_submodules("embedq", lambda name: not name.startswith(_OPTIONAL))
 hiddenimports += JOB_MODULES

@@ -1,5 +1,0 @@
-"""The released import path of a module that has moved."""
-
-from embedq.support.moved_modules import alias
-
-alias(__name__, "embedq.jobs.encoding.codec")
