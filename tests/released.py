@@ -27,6 +27,7 @@ COMMITS = {
     "0.7.0": "fb762e36ea445ca4a550e6fd39773459a1068de2",
     "0.8.0": "f01e0b52943b05d1c7795c665e17b8e6a7f00a27",
     "0.9.0": "6a1c27d37e7283132f56aeeaa1ae2f26c2785188",
+    "0.10.0": "e1f24ac58a351f2a05afd0ee2700e8ec52616218",
 }
 #: Newest first, because CI runs only the first case of a slow test on each store.
 VERSIONS = list(reversed(COMMITS))
