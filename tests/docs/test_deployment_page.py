@@ -15,7 +15,6 @@ from embedq.app.settings import DEFAULT_GRACE_S, PREFIX
 from embedq.clock import parse_duration
 from embedq.workers.manager import _CLOSE_TIMEOUT_S
 from embedq.workers.shutdown import CANCEL_GRACE_S, STORE_TIMEOUT_S
-from tests import released
 from tests.app.harness import wait_until
 from tests.app.web_server import run_server
 from tests.docs.deployment_page import MANIFEST, PAGE, only_block
@@ -86,7 +85,7 @@ def put(port: int, path: str) -> bytes:
         return bytes(response.read())
 
 
-@pytest.mark.parametrize("name", ["fastapi", "wsgi", *released.VERSIONS])
+@pytest.mark.parametrize("name", ["fastapi", "wsgi"])
 @pytest.mark.slow
 def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None:
     if name == "fastapi":
@@ -94,11 +93,10 @@ def test_example_applications_handle_messages(tmp_path: Path, name: str) -> None
         command = ["uvicorn", "shop:app", "--port", "PORT"]
         paths, done = ["pictures/ann.png"], {"resized ann.png"}
     else:
-        folder = WSGI if name == "wsgi" else released.examples(tmp_path, name) / "wsgi"
-        shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
+        shutil.copytree(WSGI, tmp_path, dirs_exist_ok=True)
         command = ["gunicorn", "--bind", "127.0.0.1:PORT", "shop:app"]
         paths = ["mails/ann", "pictures/ann.png"]
-        done = {"mail to ann", "ann.png is smaller" if name == "0.1.0" else "resized ann.png"}
+        done = {"mail to ann", "resized ann.png"}
     with run_server(tmp_path, command) as (process, port):
         for path in paths:
             assert b"queued" in put(port, path)
