@@ -16,7 +16,6 @@ from embedq.access.location import locate
 from embedq.access.observer import NO_RESPONSE, TIMEOUT_S, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
-from embedq.broker.features import Feature
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.errors import EmbedqError, MissingExtra, invalid_value
 from embedq.support.extras import install_hint
@@ -239,12 +238,11 @@ class _Scrape(NamedTuple):
             yield from _outboxes(backend, path)
         if backend is not None:
             yield from _counters(stats)
-            with suppress(EmbedqError):  # A 0.1.0 host does not have them.
+            with suppress(EmbedqError):  # The host can exit during the scrape.
                 yield from _consumers(stats.queues, backend.admin.consumer_metrics())
                 processes = backend.admin.processes() if processes is None else processes
                 yield from _worker_problems(stats.queues, processes)
                 yield from _listeners(backend, processes)
-            with suppress(EmbedqError):  # A 0.2.0 host does not have them.
                 yield from _jobs(backend)
 
 
@@ -351,7 +349,7 @@ def _worker_problems(
 
 
 def _listeners(backend: Backend, processes: list[ProcessInfo]) -> list[Metric]:
-    totals = backend.admin.listener_totals() if backend.supports(Feature.LISTENER_TOTALS) else []
+    totals = backend.admin.listener_totals()
     connections = Counter({protocol: 0 for (_, protocol, *_), _ in totals})
     for listener in (each for process in processes for each in process.listeners):
         connections[listener.protocol] += listener.connections
@@ -360,7 +358,7 @@ def _listeners(backend: Backend, processes: list[ProcessInfo]) -> list[Metric]:
         gauge.add_sample(gauge.name, {"protocol": protocol}, n)
     counters: dict[str, CounterMetricFamily] = {}
     for (name, *labels), n in totals:
-        text = _LISTENER_HELP.get(name, "")  # a newer host may have more counters
+        text = _LISTENER_HELP[name]
         empty = CounterMetricFamily(f"embedq_listener_{name}", text, labels=["protocol", "cause"])
         counters.setdefault(name, empty).add_metric(labels, n)
     return [gauge, *counters.values()] if connections else []

@@ -10,7 +10,7 @@ from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
-    from embedq.access import older_hosts, stored_stats
+    from embedq.access import stored_stats
     from embedq.broker import dead_letters as letters
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.jobs.blockers import Blockers
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.storage.read.timeline import TimelineRecord
 else:
-    older_hosts = lazy_module("embedq.access.older_hosts", globals())
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     letters = lazy_module("embedq.broker.dead_letters", globals())
 
@@ -134,11 +133,11 @@ class HostView:
 
     def job_scan(self, selection: JobFilter, before: int | None, limit: int) -> ScanResult:
         """Return up to `limit` of the next jobs that may match, or count them if it is 0."""
-        return older_hosts.job_scan(self._backend, selection, before, limit)
+        return self._admin.job_scan(selection, before, limit)
 
     def job_timeline(self, seq: int) -> TimelineRecord:
         """Return the latest steps and waits of a job, and the workers of its attempts."""
-        return older_hosts.job_timeline(self._backend, seq)
+        return self._admin.job_timeline(seq)
 
     def job_cleanups(self, seqs: list[int]) -> dict[int, str | None]:
         """Return the state of each job's cleanup after a cancellation."""
@@ -150,7 +149,7 @@ class HostView:
 
     def job_signatures(self) -> dict[str, list[str]]:
         """Return the names of the positional parameters of each job that has been declared."""
-        return older_hosts.if_supported(self._admin.job_signatures, {})
+        return self._admin.job_signatures()
 
     def stored_blockers(self, _seq: int, /) -> Blockers | None:
         """Return None, because this view cannot read the store."""
@@ -166,11 +165,11 @@ class HostView:
 
     def outbox_reports(self) -> list[OutboxStatus]:
         """Return the latest report of a relay about each outbox."""
-        return older_hosts.if_supported(self._admin.outbox_reports, [])
+        return self._admin.outbox_reports()
 
     def redaction_rules(self) -> list[tuple[str, str]]:
         """Return the kind and text of each stored redaction rule."""
-        return older_hosts.if_supported(self._admin.redaction_rules, [])
+        return self._admin.redaction_rules()
 
 
 def _collect(

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from embedq.access.host_view import HostView
 from embedq.access.observer import NO_RESPONSE, Connect
 from embedq.access.queries import StoreQueries
-from embedq.broker.features import Feature
 from embedq.errors import GroupNotFound, QueueNotFound, StorageError
 from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
@@ -26,7 +25,7 @@ from embedq.storage.read.standalone import StandaloneReader
 from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
-    from embedq.access import older_hosts, stored_dead_letters as stored_letters, stored_stats
+    from embedq.access import stored_dead_letters as stored_letters, stored_stats
     from embedq.broker.backend import Backend
     from embedq.broker.dead_letters import DeadLetters
     from embedq.broker.monitoring import counts_report, history
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
 else:
-    older_hosts = lazy_module("embedq.access.older_hosts", globals())
     stored_letters = lazy_module("embedq.access.stored_dead_letters", globals())
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
@@ -135,13 +133,9 @@ class StoreView(StoreQueries):
             self.host_error = error
         return stored()
 
-    def _corrected(
-        self, stored: T, question: Callable[[Backend], T], feature: Feature = Feature.PREFETCH
-    ) -> T:
-        """Replace an answer that involves leases. `feature` is what `question` requires."""
-        return self._ask(
-            lambda host: question(host) if host.supports(feature) else stored, lambda: stored
-        )
+    def _corrected(self, stored: T, question: Callable[[Backend], T]) -> T:
+        """Replace an answer that involves leases with that of the host."""
+        return self._ask(question, lambda: stored)
 
     # Queues and messages
 
@@ -176,15 +170,13 @@ class StoreView(StoreQueries):
         records = self.read(browse.messages, seqs, body_bytes)
         if all(row.ended is not None for record in records for row in record.deliveries):
             return records
-        return self._corrected(
-            records, lambda host: host.admin.messages(seqs, body_bytes), Feature.MESSAGE_STATES
-        )
+        return self._corrected(records, lambda host: host.admin.messages(seqs, body_bytes))
 
     def leased(self, queue: int, after: int, limit: int) -> list[browse.Position]:
         """Return the messages of a queue that are being handled, in put order."""
         positions = self.read(browse.leased, queue, after, limit)
         return positions and self._corrected(
-            positions, lambda host: host.admin.leased(queue, after, limit), Feature.MESSAGE_STATES
+            positions, lambda host: host.admin.leased(queue, after, limit)
         )
 
     def dead_letters(self, queue: str) -> DeadLetters:
@@ -294,11 +286,7 @@ class StoreView(StoreQueries):
         if first.before != leased + 1 or not leased or 0 < limit == first.count:
             return first
         remaining = selection, first.before, limit and limit - first.count
-        stored = partial(scan, *remaining)
-        rest = self._ask(
-            lambda h: h.admin.job_scan(*remaining) if h.supports(Feature.PREFETCH) else stored(),
-            stored,
-        )
+        rest = self._ask(lambda host: host.admin.job_scan(*remaining), partial(scan, *remaining))
         return ScanResult(first.records + rest.records, first.count + rest.count, rest.before)
 
     def job_timeline(self, seq: int) -> TimelineRecord:
@@ -308,9 +296,7 @@ class StoreView(StoreQueries):
         )
         if not has_leases:
             return record
-        return self._corrected(
-            record, lambda host: host.admin.job_timeline(seq), Feature.MESSAGE_STATES
-        )
+        return self._corrected(record, lambda host: host.admin.job_timeline(seq))
 
     def schedule_list(self) -> list[jobs.ScheduleRecord]:
         """Return all schedules in name order."""
@@ -328,8 +314,7 @@ class StoreView(StoreQueries):
         record = self.read_status(lambda db: jobs.with_last_state(db, record, self.now_ms()))
         if record.last_state != "running":
             return record
-        find = partial(older_hosts.find_schedule, name=record.name)
-        return self._corrected(record, lambda host: find(host) or record)
+        return self._corrected(record, lambda host: host.admin.schedule_get(record.name) or record)
 
 
 def _stats_of(host: Backend) -> BrokerStats | None:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from embedq.access import older_hosts
 from embedq.broker.monitoring.running import ProcessActivity, RunningRecord
 from embedq.jobs.status import to_datetime
 from embedq.support.serializable import Serializable
@@ -75,17 +74,15 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         queues: The queues that it consumes.
         concurrency: The total concurrency of its consumers.
         running: The number of running jobs and messages. Prefetched ones are not running.
-        jobs: Up to 100 of them as `RunningJob`, the longest-running first. None if the host does
-            not report them.
+        jobs: Up to 100 of them as `RunningJob`, the longest-running first.
         stuck: The number of threads and tasks that were abandoned, for example after a timeout,
             and have not returned. They do not count as running.
         stuck_jobs: Up to 100 of them as `RunningJob`, the longest-running first.
         start_failures: The `consumer`, `queue`, `failed`, `concurrency` and `error` of each
-            process pool whose worker processes cannot start. This and `stuck_jobs` are empty if
-            the process or the host does not report them.
+            process pool whose worker processes cannot start.
         route: How the process reaches the host: "host" if it or its own sidecar is the host,
-            "socket" on the host's machine, "tcp", or "database" through PostgreSQL. It is None in
-            the same cases, and for a process without consumers.
+            "socket" on the host's machine, "tcp", or "database" through PostgreSQL. It is None
+            for a process without consumers.
         unresponsive_s: The seconds for which its interpreter has not responded to the host, as
             when a handler holds the GIL, or 0. The other fields are then from its last report.
     """
@@ -98,7 +95,7 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     queues: list[str]
     concurrency: int
     running: int
-    jobs: list[RunningJob] | None
+    jobs: list[RunningJob]
     stuck: int = 0
     stuck_jobs: list[RunningJob] = []
     start_failures: list[StartFailure] = []
@@ -110,7 +107,7 @@ def list_workers(host: Backend) -> list[WorkerInfo]:
     """Return the processes that have consumers or running messages."""
     return [
         _worker(each, host)
-        for each in older_hosts.process_activity(host)
+        for each in host.admin.process_activity()
         if each.process.consumers or each.running or each.process.unresponsive_s
     ]
 
@@ -140,7 +137,7 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
         queues=sorted({each.queue for each in process.consumers}),
         concurrency=sum(each.concurrency for each in process.consumers),
         running=activity.running,
-        jobs=None if activity.listed is None else list(map(job, activity.listed)),
+        jobs=list(map(job, activity.listed or ())),
         stuck=sum(each.stuck for each in process.consumers),
         route=process.route or None,
         unresponsive_s=process.unresponsive_s,

@@ -78,7 +78,7 @@ def _key(*identity: object) -> str:
 
 
 def _is_call(body: bytes) -> bool:
-    """Recognize a job call in an export of release 0.2.0, which does not mark them."""
+    """Recognize a job call in stored data: the exports of release 0.2.0 do not mark them."""
     try:
         call = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
     except (ValueError, msgspec.DecodeError, RecursionError):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from embedq.access.older_hosts import find_schedule
 from embedq.errors import EmbedqError
 
 if TYPE_CHECKING:
@@ -61,7 +60,7 @@ class Declarations:
         if schedule is None:
             return
         with context.source.writable() as backend:
-            if find_schedule(backend, name) is None:
+            if backend.admin.schedule_get(name) is None:
                 now = backend.now_ms()
                 first = schedule.timetable.next(now)
                 # Unlike `schedule_declare`, this does not restore a schedule that was removed.

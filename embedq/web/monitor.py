@@ -12,10 +12,8 @@ from msgspec.structs import replace
 
 from embedq.access.observer import NO_RESPONSE
 from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
-from embedq.errors import UnsupportedOption
 from embedq.support.locks import new_lock
 from embedq.web.source import Source
 
@@ -59,13 +57,13 @@ class Snapshot:
     """The state of the broker at monotonic time `at`.
 
     Without a `backend`, the statistics come from the database, and `unresponsive` says whether
-    a host failed to answer. `processes` is None if the host cannot list them.
+    a host failed to answer.
     """
 
     at: float
     stats: BrokerStats
     backend: Backend | None = None
-    processes: list[ProcessInfo] | None = None
+    processes: list[ProcessInfo] = field(default_factory=list)
     unresponsive: bool = False
     #: The total concurrency of the registered consumers, by (queue, group).
     concurrency: Counter[tuple[str, str]] = field(default_factory=Counter)
@@ -74,15 +72,6 @@ class Snapshot:
     def failure(self) -> str:
         """Why the store or an internal thread of the host or this client has failed, or ""."""
         return str(self.stats.trouble or (self.backend and self.backend.failure) or "")
-
-    @property
-    def lacks_history(self) -> bool:
-        """Whether a host is running that records no history."""
-        return self.host_lacks(Feature.HISTORY)
-
-    def host_lacks(self, feature: Feature) -> bool:
-        """Return whether a host is running that does not support a feature."""
-        return self.backend is not None and not self.backend.supports(feature)
 
 
 class Monitor:
@@ -132,10 +121,7 @@ class Monitor:
     def _query_host(self, backend: Backend) -> Snapshot:
         stats = backend.admin.stats()
         snapshot = Snapshot(self._monotonic(), stats, backend)
-        try:
-            snapshot.processes = backend.admin.processes()
-        except UnsupportedOption:
-            return snapshot
+        snapshot.processes = backend.admin.processes()
         for process in snapshot.processes:
             for consumer in process.consumers:
                 snapshot.concurrency[consumer.queue, consumer.group] += consumer.concurrency
@@ -249,7 +235,7 @@ def rate(history: Sequence[Sample], counter: str) -> float:
 
 
 def _worker_alerts(snapshot: Snapshot, queue: str) -> list[Alert]:
-    processes = snapshot.processes or ()
+    processes = snapshot.processes
     consumers = [c for each in processes for c in each.consumers if c.queue == queue]
     alerts = []
     if any(c.queue == queue for each in processes if each.unresponsive_s for c in each.consumers):

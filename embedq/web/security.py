@@ -102,10 +102,7 @@ class AccessPolicy:
         return bool(job) and any(fnmatchcase(job, each) for each in self._api_jobs)
 
     def has_session(self, request: Request) -> bool:
-        """Return whether the browser has signed in with the current token within 30 days.
-
-        A cookie of release 0.5.0 or earlier is refused, because it has no time and cannot expire.
-        """
+        """Return whether the browser has signed in with the current token within 30 days."""
         cookie = request.cookies.get(session_cookie(request), "")
         issued = cookie.partition(".")[0]
         is_signed = self.uses_token and _equal(cookie, self._session(issued))

@@ -203,7 +203,7 @@ def test_child_is_restarted_when_an_internal_thread_fails(project):
     project.wait("running", 2)
 
 
-def test_json_output_keeps_the_released_event_name_for_a_load_error(capsys):
+def test_json_output_keeps_the_event_name_for_a_load_error(capsys):
     Log(as_json=True)("refused", "cannot import shop")
     assert json.loads(capsys.readouterr().out)["event"] == "refused"
 

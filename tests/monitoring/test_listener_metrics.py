@@ -76,10 +76,10 @@ def fail_login(listener):
 
 
 @contextmanager
-def server(path, role, env=None):
+def server(path, role):
     """Run a process with a listener, and yield it with an open connection."""
     command, pipe = [sys.executable, "-c", SERVER, path, role], subprocess.PIPE
-    with subprocess.Popen(command, cwd=path.parent, env=env, stdin=pipe, stdout=pipe) as process:
+    with subprocess.Popen(command, cwd=path.parent, stdin=pipe, stdout=pipe) as process:
         address = "127.0.0.1", int(line_of(process))
         with socket.create_connection(address, TIMEOUT_S):
             yield process
@@ -167,22 +167,6 @@ def test_counters_restart_at_zero_after_a_failover(path):
         wait_for(survivor, {"failed_logins_total lines": 0})
         fail_login(listener)
         wait_for(survivor, {"failed_logins_total lines": 1})
-
-
-@pytest.mark.slow
-def test_listener_in_a_client_of_0_6_0(path, release_envs):
-    with Broker(path) as host, server(path, "client", release_envs["0.6.0"]):
-        wait_for(host, {"connections sspq": 1, "accepted_total sspq": 1})
-
-
-@pytest.mark.slow
-def test_host_of_0_6_0_provides_only_the_connections(path, release_envs):
-    with (
-        server(path, "host", release_envs["0.6.0"]),
-        Broker(path, role="client") as client,
-        closing(Client(listen(client))),
-    ):
-        wait_until(lambda: scrape(client) == {"connections sspq": 1, "connections lines": 1})
 
 
 def test_repeated_lower_and_expired_reports_are_not_counted_again(clock):

@@ -2,13 +2,11 @@
 
 import random
 
-import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
 from embedq.access.view import StoreView
 from embedq.broker.dispositions import ACK, RELEASED, Nack
-from embedq.broker.monitoring.stats import QueueStats
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
 from embedq.storage.read import ranges
@@ -136,14 +134,6 @@ def test_long_runs_are_found_and_contain_nothing_else(parts, step):
     assert runs == [run for run in maximal if run in runs]
     assert all(high - low > step for low, high in runs)
     assert all(run in runs for run in maximal if run[1] - run[0] >= 2 * step)
-
-
-def test_older_host_reports_the_age_instead(engine, clock):
-    put(engine, DAY)
-    clock.advance(5)
-    fields = engine.admin.queue_stats("q").to_dict()
-    del fields["overdue_s"]
-    assert msgspec.convert(fields, QueueStats).overdue_s == 5
 
 
 @pytest.mark.parametrize("delay_s", [0, 1])

@@ -23,7 +23,6 @@ from embedq.storage.read.history import JOB_NAMES_MAX, OTHER_JOBS, PERIODS
 from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH
-from tests.released import since
 
 ENV = {**os.environ, "PYTHONPATH": PYTHONPATH}
 
@@ -230,7 +229,7 @@ if __name__ == "__main__":
             for job in (in_thread, in_task, in_process):
                 for n in range(60):
                     job.enqueue("" if n else "raise")
-            broker.join(120)  # a crash of a 0.2.0 worker also fails its uncommitted jobs
+            broker.join(120)
             in_process.enqueue("kill")
         elif sys.argv[1] == "kill":
             in_thread.enqueue("kill")
@@ -238,19 +237,17 @@ if __name__ == "__main__":
 """
 
 
-def run_worker(path, mode, env=ENV):
+def run_worker(path, mode):
     (path.parent / "worker.py").write_text(WORKER)
     command = [sys.executable, "worker.py", mode]
-    return subprocess.run(command, cwd=path.parent, env=env, check=False).returncode
+    return subprocess.run(command, cwd=path.parent, env=ENV, check=False).returncode
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [None, *since("0.2.0")])
-def test_every_pool_of_a_client_is_counted(path, release, release_envs):
+def test_every_pool_of_a_client_is_counted(path):
     with Broker(path, durability="normal") as host:
         host.wait_until_served()
-        env = ENV if release is None else release_envs[release]
-        assert run_worker(path, "pools", env) == 0
+        assert run_worker(path, "pools") == 0
         found = host.jobs.stats()
     assert counts(found) == {"thread": (61, 1), "async": (61, 1), "process": (63, 2)}
     assert all(each.p95_s for each in found)

@@ -44,7 +44,7 @@ with Broker(sys.argv[1], role="host") as broker:
     print("ready", flush=True)
     sys.stdin.read()
 """
-#: Unlike a client, `embedq web` does not wait for the host's server. 0.1.0 lacks this method.
+#: Unlike a client, `embedq web` does not wait for the host's server.
 SERVED_HOST = HOST.replace('queue("orders").stats()', "wait_until_served()")
 BLOCKS = list(blocks((ROOT / "docs/http-api.md").read_text("utf-8")))
 #: The first example in each language.
@@ -247,35 +247,6 @@ def test_enqueue_on_a_frozen_host_gives_503_and_repeats_store_nothing(
             host.send_signal(signal.SIGCONT)
             wait_until(lambda: enqueue(key="k", args=["first"]).status_code == 201)
             assert [each.args for each in broker.jobs.list()] == [["first"], ["before"]]
-
-
-@pytest.mark.parametrize(
-    ("version", "unsupported"),
-    [("0.5.0", []), ("0.2.0", ["key", "signal", "cleanup"]), ("0.1.0", ["enqueue", "key"])],
-)
-def test_older_host_works_or_gives_one_clear_error(
-    path, release_envs, version, unsupported, caplog
-):
-    with python("-c", HOST, path, env=release_envs[version], cwd=path.parent):
-        broker = Broker(path, role="client")
-        with closing(broker.holder):
-            declare_shop(broker)
-            api = Api.asgi(broker)
-            keyed = partial(api.enqueue, "shop.approve", key="k")
-            responses = {"enqueue": api.enqueue("shop.approve"), "key": keyed()}
-            if job_id := responses["key"].json().get("id"):
-                assert api.cancel(job_id).json()["state"] == "cancelled"
-                assert keyed().json()["id"] == job_id
-            if job_id := responses["enqueue"].json().get("id"):
-                assert api.status(job_id, wait=0.01)["state"] == "queued"
-                responses["signal"] = api.signal(job_id, "approval", 1, key="k")
-                responses["cleanup"] = api.cancel(job_id, cleanup=True)
-                responses["cancel"] = api.cancel(job_id)
-    assert [name for name, each in responses.items() if not each.is_success] == unsupported
-    assert version != "0.5.0" or "ignores the Idempotency-Key" in caplog.text
-    for name in unsupported:
-        assert_problem(responses[name], 501)
-        assert "upgrade embedq" in responses[name].json()["detail"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""`embedq web` with a stopped, running, killed, failed or older application."""
+"""`embedq web` with a stopped, running, killed or failed application."""
 
 import signal
 import socket
@@ -25,7 +25,7 @@ from embedq.web.security import AccessPolicy
 from embedq.web.source import FileSource
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import line_of, suspend
+from tests.processes import line_of, run, suspend
 from tests.web.harness import TOKEN, Client, crawl, dead_letter, text_of
 
 HOST = """
@@ -121,20 +121,22 @@ def test_dashboard_follows_the_application_and_never_keeps_the_database(client, 
 
 
 @pytest.mark.slow
-def test_host_of_the_previous_release(client, database, released_env, tmp_path):
-    Path(database).unlink()  # the release cannot host a file of the current format
-    dead = 'q = broker.queue("orders"); q.put("card"); q.get().reject("no"); q.put('
-    program = HOST.replace('broker.queue("orders").put(', dead)
-    with python("-c", program, database, env=released_env, cwd=tmp_path) as host:
-        assert line_of(host) == "ready\n"
-        wait_until(lambda: find_host(database))
-        pages = crawl(client)
-        assert "older version" in pages["/workers"]
-        assert 'queue="orders"' in client.page("/metrics")
-        edit = client.post("/dead/edit", queue="orders", number=1, body="new")
-        assert (edit.status_code, "older version" in edit.text) == (409, True)
-        response = client.submit(client.follow(pages["/dead"], "/dead/redrive"))
-        assert "1 dead letter redriven" in response.text
+@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.10.0"])
+def test_stored_data_of_a_release_is_shown(client, database, release_envs, tmp_path, version):
+    Path(database).unlink()
+    script = (
+        "import sys, embedq\n"
+        "with embedq.Broker(sys.argv[1]) as broker:\n"
+        "    orders = broker.queue('orders')\n"
+        "    orders.put('card'); orders.get().reject('no'); orders.put('teapot')"
+    )
+    command = [sys.executable, "-c", script, database]
+    run(command, env=release_envs[version], cwd=tmp_path, check=True)
+    pages = crawl(client)
+    assert "teapot" in client.page("/queue", name="orders")
+    assert 'embedq_overdue_seconds{queue="orders"' in client.page("/metrics")
+    response = client.submit(client.follow(pages["/dead"], "/dead/redrive"))
+    assert "1 dead letter redriven" in response.text
 
 
 @pytest.mark.slow

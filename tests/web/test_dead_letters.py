@@ -149,7 +149,7 @@ def test_timeouts_of_different_jobs_are_purged_separately(broker, client):
     page = client.page("/dead")
     largest, _ = links(page, "/dead/group")
     assert len(client.all_rows(largest)) == 2
-    # A link of an earlier release has only the fingerprint.
+    # Without a subgroup, the page lists all jobs with the fingerprint.
     assert len(client.all_rows(f"/dead/group?queue=jobs&fingerprint={largest[-12:]}")) == 3
     confirmation = client.follow(client.page(largest), "/dead/purge")
     assert "Purge 2 dead letters?" in confirmation

@@ -1,15 +1,12 @@
 """The stored charts and the job statistics pages."""
 
-import subprocess
-import sys
 import threading
 
 import pytest
 
 import embedq.web
-from embedq import Broker, JobFailed, RetryPolicy, UnsupportedOption
+from embedq import Broker, JobFailed, RetryPolicy
 from embedq.broker.dispositions import AckWithResult
-from tests import processes
 from tests.web.harness import TOKEN, Client, dead_letter, text_of
 
 
@@ -43,28 +40,6 @@ def test_charts_show_what_happened_before_the_dashboard_started(path):
         assert "1 in total 1 dead letter" in text
         assert "2 put" in text
         assert "overdue by" not in text
-
-
-@pytest.mark.slow
-def test_host_of_the_previous_release(path, release_envs):
-    script = (
-        "from embedq import Broker; broker = Broker('q.db'); broker.queue('q').put(1); "
-        "broker.wait_until_served(); print('ready', flush=True); input()"
-    )
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    command, env = [sys.executable, "-c", script], release_envs["0.2.0"]
-    with subprocess.Popen(command, cwd=path.parent, env=env, **pipes) as host:
-        try:
-            processes.lines_until(host, "ready")
-            with Broker(path, role="client") as broker:
-                client = Client(embedq.web.app(broker, token=TOKEN))
-                for url in ("/", "/queue?name=q", "/jobs/stats"):
-                    assert "records no history" in client.page(url)
-                assert "embedq_overdue_seconds{" in client.page("/metrics")
-                with pytest.raises(UnsupportedOption):
-                    broker.jobs.stats()
-        finally:
-            processes.kill(host)
 
 
 @pytest.mark.slow

@@ -2,45 +2,21 @@
 
 import json
 import random
-import sys
 from contextlib import suppress
 from unittest.mock import Mock
+from urllib.parse import urlencode
 
 import pytest
-
-from embedq import Broker, JobFailed, Reject, Retry, RetryPolicy, current_job, gather, wait_for
-from embedq.storage.read import browse
-from tests import processes
-from tests.polling import wait_until
-
-#: Prints each page of the dashboard and of the command, for several filters.
-LIST_PAGES = """
-import html, json, re, sys
-import embedq.web, httpx
 from click.testing import CliRunner
-from embedq.cli.program import program
-from embedq.web.views import job_list
 
-job_list._SEARCH_S = 1e6
-broker = embedq.Broker(sys.argv[1], role="client")
-transport = httpx.WSGITransport(embedq.web.wsgi_app(broker, auth="none"))
-client = httpx.Client(transport=transport, base_url="http://localhost")
-for selection in ("", "state=delayed", "state=failed", "queue=q1", "search=declined"):
-    url = f"/jobs?{selection}"
-    while url:
-        page = client.get(url).raise_for_status().text
-        following = re.search('rel="next" href="(.*?)"', page)
-        url = following and html.unescape(following[1])
-        print(json.dumps({"ids": re.findall('<tr data-id="(.*?)"', page), "next": url}))
-    command = ["--db", sys.argv[1], "jobs", "list", "--json", "--limit=60"]
-    if selection:
-        command.append(f"--{selection}")
-    before = []
-    while before is not None:
-        page = json.loads(CliRunner().invoke(program, command + before).stdout)
-        before = page["before"] and ["--before", page["before"]]
-        print(json.dumps(page))
-"""
+import embedq.web
+from embedq import Broker, JobFailed, Reject, Retry, RetryPolicy, current_job, gather, wait_for
+from embedq.cli.program import program
+from embedq.storage.read import browse
+from embedq.web.context import PAGE_SIZE
+from tests.polling import wait_until
+from tests.web.harness import TOKEN, Client
+
 KINDS = ("succeed", "progress", "reject", "retry", "recover", "wait", "gather")
 
 
@@ -84,19 +60,37 @@ def fill(location, rng):
         wait_until(is_idle)
 
 
-@pytest.mark.slow
-def test_results_order_and_paging_are_those_of_0_8_0(location, tmp_path, release_envs):
-    def pages(env):
-        command = [sys.executable, "-c", LIST_PAGES, str(location)]
-        done = processes.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return list(map(json.loads, done.stdout.splitlines()))
+def listed_by_command(location, selection):
+    """Return the ids on all pages of `embedq jobs list`."""
+    command = ["--db", str(location), "jobs", "list", "--json", "--limit=60"]
+    command += [f"--{name}={value}" for name, value in selection.items()]
+    ids, before = [], []
+    while before is not None:
+        page = json.loads(CliRunner().invoke(program, command + before).stdout)
+        ids += [job["id"] for job in page["jobs"]]
+        before = page["before"] and ["--before", page["before"]]
+    return ids
 
+
+@pytest.mark.slow
+def test_pages_list_each_matching_job_once_and_newest_first(location, monkeypatch):
+    monkeypatch.setattr("embedq.web.views.job_list._SEARCH_S", 1e6)
     fill(location, random.Random(1))
-    expected = pages(release_envs["0.8.0"])
-    assert expected[0]["ids"]
-    assert expected[0]["next"]
-    assert pages(None) == expected
+    with Broker(location) as broker:
+        jobs, found = broker.jobs.list(limit=999), broker.jobs.list(search="declined", limit=999)
+    client = Client(embedq.web.app(Broker(location, role="client"), token=TOKEN))
+    assert len(jobs) > PAGE_SIZE
+    for selection, matching in [
+        ({}, jobs),
+        ({"state": "delayed"}, [job for job in jobs if job.state == "delayed"]),
+        ({"state": "failed"}, [job for job in jobs if job.state == "failed"]),
+        ({"queue": "q1"}, [job for job in jobs if job.queue == "q1"]),
+        ({"search": "declined"}, found),
+    ]:
+        expected = [job.id for job in matching]
+        assert expected
+        assert client.all_rows(f"/jobs?{urlencode(selection)}") == expected
+        assert listed_by_command(location, selection) == expected
 
 
 def test_page_skips_other_messages_until_their_queue_has_jobs(broker, client, monkeypatch):

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from embedq import Broker
-from embedq.broker.monitoring.stats import QueueStats
 from embedq.storage.read.counts import collect_stats
 
 
@@ -28,10 +26,3 @@ def test_settings_are_stored_but_not_waiting(name, path, clock):
         assert (counted.stored, counted.length) == (1, 0)
         assert (counted.oldest_at, counted.due_at) == (None, None)
         assert broker.backend.admin.queue_history(None, "hour")[-1].backlog == 1
-
-
-def test_figures_of_an_earlier_host_are_corrected(name, broker):
-    broker.queue("q", bytes).put(b"{}")
-    reported = msgspec.to_builtins(broker.queue("q", bytes).stats()) | {"name": name}
-    found = msgspec.convert(reported, QueueStats)
-    assert (found.stored, found.length, found.oldest_s, found.overdue_s) == (1, 0, None, None)

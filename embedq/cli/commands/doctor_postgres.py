@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from embedq.access.view import StoreView
-from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.cli.formatting import size
 from embedq.errors import NoHost
 from embedq.ipc.published_host import why_no_host
@@ -14,7 +12,6 @@ from embedq.ipc.routes import DATABASE
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.postgres.inspect import check_server
-from embedq.support.extras import install_hint
 
 
 def check_postgres(
@@ -33,8 +30,6 @@ def check_postgres(
         with view.host() as backend:
             host = None if backend is None else find_host(view.store.path)
             route = getattr(backend, "route", "")
-            if backend is not None:
-                yield from _check_cipher(backend)
     except NoHost as error:
         problem = error
     else:
@@ -44,20 +39,6 @@ def check_postgres(
         problem = why_no_host(view.store.path)
     facts.append(("host reachable", "no"))
     yield Finding(Severity.WARNING, problem.message, problem.hint or "")
-
-
-def _check_cipher(backend: Backend) -> Iterator[Finding]:
-    hint = f"upgrade embedq if it is older than 0.6.0, {install_hint(['cryptography'])}"
-    if not backend.supports(Feature.CIPHERS):
-        text = "the host is of an earlier release, without AES-SIV on the route through PostgreSQL"
-        yield Finding(Severity.NOTE, text, f"for every process, {hint}, and restart it")
-    elif names := backend.admin.legacy_cipher_clients():
-        text = (
-            "these clients on the route through PostgreSQL use the encryption of embedq 0.5.0, "
-            f"not AES-SIV: {', '.join(names)}"
-        )
-        where = "those clients or the host lack the cipher; there"
-        yield Finding(Severity.NOTE, text, f"{where}, {hint}, and restart them")
 
 
 def _describe_route(route: str, endpoint: str) -> str:

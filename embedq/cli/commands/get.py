@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import click
 
-from embedq.broker.features import Feature
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.formatting import body_text, json_message
@@ -133,7 +132,7 @@ def _group(backend: Backend, queue: QueueHandle, request: _Request) -> GroupHand
 
     name = request.temporary_group or request.group
     group: GroupHandle
-    if request.ack or not backend.supports(Feature.GROUP_DECLARATIONS):
+    if request.ack:
         group = backend.group(queue, name)
     else:
         use = GroupUse.IMPLIED if request.temporary_group is None else GroupUse.TEMPORARY

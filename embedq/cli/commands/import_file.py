@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from embedq.broker.features import Feature
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.export_input import LINE_BYTES, ExportFile
@@ -202,7 +201,6 @@ class _Importer:
     def _add_letters(
         self, backend: Backend, queue: QueueHandle, letters: list[ImportedLetter]
     ) -> None:
-        backend.require(Feature.DEAD_LETTER_IMPORT)
         known = {None, *(each.name for each in queue.groups)}
         added = backend.admin.import_dead_letters(queue.name, letters)
         self._counts.update(dead_letters=added, duplicates=len(letters) - added)

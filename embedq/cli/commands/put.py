@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import click
 import msgspec
 
-from embedq.broker.features import Feature
 from embedq.broker.jobs.calls import job_name
 from embedq.cli import database, output
 from embedq.cli.export_input import is_export
@@ -250,11 +249,7 @@ def _store(
 
 
 def _warn_if_not_a_call(common: GlobalOptions, backend: Backend, queue: str, body: bytes) -> None:
-    if (
-        backend.supports(Feature.JOB_DISCOVERY)
-        and not job_name(body)
-        and queue in backend.admin.job_queues()
-    ):
+    if not job_name(body) and queue in backend.admin.job_queues():
         output.note(
             f"warning: queue {queue!r} runs jobs, and its workers dead-letter messages that are "
             "not job calls; use `embedq jobs enqueue NAME`, with --csv for one call per row",

@@ -63,14 +63,12 @@ def _lines(worker: WorkerInfo) -> Iterator[str]:
             f"cannot start: {each.error}"
         )
     rows = [_row(job, " (stuck)") for job in worker.stuck_jobs]
-    rows += [_row(job, " (cancelled)" if job.cancelled else "") for job in worker.jobs or ()]
+    rows += [_row(job, " (cancelled)" if job.cancelled else "") for job in worker.jobs]
     if rows:
         yield from (
             f"  {line}" for line in table(_JOB_COLUMNS, rows, "ATTEMPT RUNNING").split("\n")
         )
-    if worker.running and worker.jobs is None:
-        yield "  the host runs an older version of embedq, which cannot list the running jobs"
-    elif rows and (more := worker.running + worker.stuck - len(rows)) > 0:
+    if rows and (more := worker.running + worker.stuck - len(rows)) > 0:
         yield f"  and {number(more)} more"
 
 

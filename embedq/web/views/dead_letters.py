@@ -21,7 +21,6 @@ from embedq.broker.dead_letters import (
     decode_attempts,
     unique_key_held,
 )
-from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
 from embedq.jobs.inspection import actions
 from embedq.message import ErrorInfo
@@ -289,8 +288,6 @@ def _compact_json(text: str) -> bytes:
 def letter_body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.BodyView:
     """Return the body of a dead letter for display, with the reason if it cannot be edited."""
     body = bodies.view(row.body, row.kind, context.redact)
-    if context.snapshot.host_lacks(Feature.DEAD_LETTER_EDITING):
-        return body._replace(not_editable="the host runs an older version of embedq")
     if all(group.id != row.group for group in queue.groups):
         return body._replace(not_editable="its group no longer exists")
     return body

@@ -8,7 +8,6 @@ from typing import Final
 from starlette.responses import Response
 
 from embedq.access.records import PERIODS
-from embedq.access.view import StoreView
 from embedq.broker.monitoring import history
 from embedq.broker.monitoring.history import QueueInterval
 from embedq.broker.monitoring.stats import QueueStats
@@ -20,7 +19,7 @@ _ORDERS: Final = ("p95_s", "p50_s", "total_s", "failed_p95_s", "count", "failure
 def job_stats(context: Context) -> Response:
     """List the figures of each job, or show the charts of one job."""
     period, order = period_of(context), context.choice("sort", *_ORDERS)
-    view = _view(context)
+    view = context.reader
     jobs = view.job_stats(period)
     if (name := context.params.get("name")) is not None:
         return context.render(
@@ -52,7 +51,7 @@ def period_of(context: Context) -> str:
 
 def queue_intervals(context: Context, queue: QueueStats | None = None) -> list[QueueInterval]:
     """Return the intervals of a queue, or of all queues."""
-    return _view(context).queue_history(queue.name if queue else None, period_of(context))
+    return context.reader.queue_history(queue.name if queue else None, period_of(context))
 
 
 def backlog_trends(
@@ -60,7 +59,3 @@ def backlog_trends(
 ) -> dict[str, list[QueueInterval]]:
     """Return the saved intervals by queue name, without one request to the host for each."""
     return context.reader.saved_histories(queues, period_of(context))
-
-
-def _view(context: Context) -> StoreView:
-    return context.reader.without_host() if context.snapshot.lacks_history else context.reader

@@ -7,7 +7,6 @@ from http import HTTPStatus
 
 from starlette.responses import PlainTextResponse, Response
 
-from embedq.access import older_hosts
 from embedq.access.observer import NO_RESPONSE
 from embedq.broker.monitoring.running import ProcessActivity
 from embedq.errors import EmbedqError
@@ -19,9 +18,9 @@ def workers(context: Context) -> Response:
     """List the running jobs, consumers and listeners of all processes."""
     snapshot = context.snapshot
     found: list[ProcessActivity] = []
-    if snapshot.backend is not None and snapshot.processes is not None:
+    if snapshot.backend is not None:
         with suppress(*NO_RESPONSE):  # the next refresh reports it
-            found = older_hosts.process_activity(snapshot.backend)
+            found = snapshot.backend.admin.process_activity()
     return context.render("workers.html", activities=found)
 
 

@@ -12,7 +12,6 @@ from starlette.responses import Response
 from embedq.access.messages import group_statuses
 from embedq.access.records import Position, StoredQueue
 from embedq.app.queue import message_from_row
-from embedq.broker.features import Feature
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import EmbedqError, UnknownMessage
@@ -109,7 +108,7 @@ def queue_detail(context: Context) -> Response:
 def _limits(context: Context, queue: QueueStats) -> dict[str, Sequence[object]]:
     """Return the rate and concurrency limits of each group, which can explain a backlog."""
     backend = context.snapshot.backend
-    if backend is None or not backend.supports(Feature.LIMITS):
+    if backend is None:
         return {}
     return {group.name: backend.admin.limits(queue.name, group.name) for group in queue.groups}
 
@@ -140,7 +139,7 @@ def _positions(
 
 def _settled_upto(context: Context, queue: StoredQueue) -> int:
     """Return a seq up to which all groups have settled the queue's messages."""
-    backend = None if context.snapshot.host_lacks(Feature.SEEK) else context.snapshot.backend
+    backend = context.snapshot.backend
     floors = (
         group.floor if backend is None else backend.admin.position(queue.name, group.name) - 1
         for group in queue.groups
