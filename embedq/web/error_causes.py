@@ -15,7 +15,7 @@ _CHILD: Final = re.compile(r"\bjob '([^'\n]*)' \([\w-]+\) (?:failed \((\w*)|was 
 _FRAME: Final = re.compile(r'^\s*File "([^"\n]*)", line \d+', re.MULTILINE)
 _ERROR_LINE: Final = re.compile(r"^(?!Note:|hint:)([\w.<>]+)(?:: (.*))?$", re.MULTILINE)
 _MEMBER: Final = re.compile(r"^Sub-exception \d+ of \d+:\n", re.MULTILINE)
-_WORKFLOW_FILE: Final = re.compile(r"[/\\]embedq[/\\]jobs[/\\]\w+\.py$")
+_WORKFLOW_FILE: Final = re.compile(r"[/\\]embedq[/\\]jobs(?:[/\\]\w+)+\.py$")
 
 
 class Cause(NamedTuple):

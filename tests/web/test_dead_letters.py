@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from embedq import RetryPolicy, gather, wait_for
+from embedq import Retry, RetryPolicy, current_job, gather, step, wait_for
 from embedq.errors import InvalidPayload, JobFailed, UnknownMessage
 from embedq.message import UniqueKey
 from embedq.storage.writer import Writer
@@ -182,6 +182,24 @@ def test_workflows_are_grouped_by_their_underlying_cause(broker, client):
     parents = [text_of(group) for group in groups if "Job parent" in group]
     assert ["2 dead letters" in text for text in parents] == [True] * len(calls)
     assert sum("caused by child (KeyError: 'key')" in text for text in parents) == 2
+
+
+def test_replayed_step_errors_are_grouped_by_their_message(broker, client):
+    def charge(problem):
+        raise ValueError(problem)
+
+    @broker.job(name="order", retry=RetryPolicy(2, base=0))
+    def order(problem: str):
+        try:
+            step.using(retry=RetryPolicy(1))("charge", charge, problem)
+        except ValueError:
+            if current_job().attempt == 1:
+                raise Retry(0) from None
+            raise
+
+    fail_all(*[order.enqueue(each) for each in ("card declined", "no stock") * 2])
+    groups = links(client.page("/dead"), "/dead/group")
+    assert [len(client.all_rows(url)) for url in groups] == [2, 2]
 
 
 def test_chained_errors_and_consumer_groups_are_separate(client, orders):
