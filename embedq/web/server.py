@@ -8,18 +8,21 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
+import h11
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from embedq.errors import EmbedqError, ListenFailed
 from embedq.web.application import Dashboard
-from embedq.web.http_parser import HEAD_BYTES, h11_with_fallback
 from embedq.web.monitor import Monitor
 from embedq.web.root_path import with_root_path
 
+#: The limit of a request's URL and headers, of its trailer, and of the extensions of each chunk.
+#: Cookies can exceed h11's default of 16 KiB.
+HEAD_BYTES: Final = 1 << 20
 _SAMPLE_EVERY_S: Final = 2.0
 _SHUTDOWN_TIMEOUT_S: Final = 5
 _SCHEME_AND_HOST: Final = re.compile("(?i)^https?://[^/]*")
@@ -49,19 +52,7 @@ def serve(
     root_path: str = "",
 ) -> None:
     """Serve until SIGINT or SIGTERM. Must be called from the main thread."""
-    configure = partial(
-        uvicorn.Config,
-        access_log=False,  # a URL can contain the token
-        log_level="warning",
-        lifespan="off",
-        h11_max_incomplete_event_size=HEAD_BYTES,
-        ws="none",
-        server_header=False,
-        timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
-    )
-    app = with_root_path(dashboard, root_path)
-    config = configure(_normalize_requests(app), http=h11_with_fallback(configure(app)))
-    server = uvicorn.Server(config)
+    server = uvicorn.Server(configure(with_root_path(dashboard, root_path)))
     stopping = threading.Event()
     sampler = threading.Thread(
         target=_sample, args=(dashboard.shared.monitor, stopping), name="embedq-web", daemon=True
@@ -86,6 +77,33 @@ def serve(
         for number, handler in previous.items():
             signal.signal(number, handler)
         sampler.join(_SHUTDOWN_TIMEOUT_S)
+
+
+def configure(app: ASGIApp) -> uvicorn.Config:
+    """Return the configuration of the server."""
+    return uvicorn.Config(
+        _normalize_requests(app),
+        http=_Protocol,  # httptools drops the body of a request that offers an upgrade
+        h11_max_incomplete_event_size=HEAD_BYTES,
+        access_log=False,  # a URL can contain the token
+        log_level="warning",
+        lifespan="off",
+        ws="none",
+        server_header=False,
+        timeout_graceful_shutdown=_SHUTDOWN_TIMEOUT_S,
+    )
+
+
+class _Protocol(H11Protocol):
+    """Refuses an invalid body without the exception that uvicorn raises for a second response."""
+
+    def send_400_response(self, msg: str) -> None:
+        if self.cycle is not None:
+            self.cycle.disconnected = True  # discards what the application still sends
+        if self.conn.our_state in {h11.IDLE, h11.SEND_RESPONSE}:
+            super().send_400_response(msg)
+        else:
+            self.transport.close()
 
 
 def _normalize_requests(app: ASGIApp) -> ASGIApp:

@@ -1,4 +1,4 @@
-"""`embedq web` limits the trailer and the chunk extensions of a request, with both parsers."""
+"""`embedq web` limits the trailer and the chunk extensions of a request."""
 
 import asyncio
 import re
@@ -8,7 +8,7 @@ import pytest
 import uvicorn
 from uvicorn.server import ServerState
 
-from embedq.web.http_parser import HEAD_BYTES, h11_with_fallback
+from embedq.web.server import HEAD_BYTES, configure
 from tests.processes import TIMEOUT_S
 
 #: The size of asyncio's largest read.
@@ -28,14 +28,13 @@ OVERSIZED = {
 class Exchange:
     """A connection whose reads the test determines, and the application that serves it."""
 
-    def __init__(self, hosts):
-        self._hosts = b"Host: localhost\r\n" * hosts
+    def __init__(self):
         self.may_respond = asyncio.Event()
         self.may_respond.set()
         self.body_sizes = []
 
     def head(self, path=b"/", header=CHUNKED):
-        return b"POST %s HTTP/1.1\r\n%s%s\r\n\r\n" % (path, self._hosts, header)
+        return b"POST %s HTTP/1.1\r\nHost: localhost\r\n%s\r\n\r\n" % (path, header)
 
     def last_request(self):
         return self.head(header=b"Connection: close")
@@ -66,16 +65,11 @@ class Exchange:
                 return
 
     async def __aenter__(self):
-        config = uvicorn.Config(
-            self.application,
-            interface="asgi3",
-            log_config=None,
-            ws="none",
-            h11_max_incomplete_event_size=HEAD_BYTES,
-            timeout_keep_alive=2 * TIMEOUT_S,
-        )
+        config = configure(self.application)
+        config.timeout_keep_alive = 2 * TIMEOUT_S
+        config.load()
         self._state = ServerState()
-        protocol = h11_with_fallback(config)(config=config, server_state=self._state, app_state={})
+        protocol = config.http_protocol_class(config, self._state, {})
         server, client = socket.socketpair()
         self._reader, self._writer = await asyncio.open_connection(sock=client)
         loop = asyncio.get_running_loop()
@@ -100,10 +94,11 @@ class Exchange:
         return [int(status) for status in re.findall(rb"HTTP/1.1 (\d+)", responses)]
 
 
-@pytest.fixture(params=[2, 1], ids=["httptools", "h11"])
-def exchange(request, caplog):
-    """A repeated Host header selects httptools. The server must log no error."""
-    yield Exchange(hosts=request.param)
+@pytest.fixture
+def exchange(caplog, monkeypatch):
+    """The server must log no error."""
+    monkeypatch.setattr(uvicorn.Config, "configure_logging", lambda _: None)
+    yield Exchange()
     assert [each for each in caplog.get_records("call") if each.levelname == "ERROR"] == []
 
 
@@ -168,15 +163,3 @@ def test_limit_applies_to_each_part_of_each_request(exchange, read_bytes):
 
     asyncio.run(main())
     assert exchange.body_sizes == [len(large), len(large), 2000, 1, 1, 0]
-
-
-def test_empty_lines_between_requests_do_not_count():
-    exchange = Exchange(hosts=2)  # h11 refuses such lines.
-
-    async def main():
-        async with exchange:
-            await exchange.send(exchange.head() + LAST_CHUNK + b"\r\n")
-            await exchange.send(b"\r\n" * HEAD_BYTES + exchange.last_request())
-            assert await exchange.statuses() == [200, 200]
-
-    asyncio.run(main())

@@ -78,7 +78,7 @@ def command(tmp_path):
             run_server(tmp_path, arguments, EMBEDQ_WEB_API_TOKEN=API_TOKEN) as (_, port),
             closing(http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S)) as connection,
         ):
-            yield SimpleNamespace(send=send, broker=broker, log=tmp_path / "log.txt")
+            yield SimpleNamespace(send=send, port=port, broker=broker, log=tmp_path / "log.txt")
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_command_ignores_the_offer_without_a_warning(command):
 
 @pytest.mark.slow
 @needs("fork")
-def test_command_serves_the_requests_that_httptools_accepts(command):
+def test_command_serves_conditional_head_large_and_absolute_requests(command):
     icon = "/static/icon.svg"
     etag = command.send("GET", icon, {}).headers["ETag"]
     assert command.send("GET", icon, {"If-None-Match": etag}).status == 304
@@ -110,16 +110,8 @@ def test_command_serves_the_requests_that_httptools_accepts(command):
 
 @pytest.mark.slow
 @needs("fork")
-def test_command_serves_a_proxy_that_repeats_the_host_header(command):
-    def post(path, headers, body):
-        headers = API | {"Host": "localhost", "host": "localhost"} | headers
-        return command.send("POST", f"/api/v1/jobs{path}", headers, body)
-
+def test_command_refuses_a_repeated_host_header(command):
+    with closing(http.client.HTTPConnection("127.0.0.1", command.port, TIMEOUT_S)) as connection:
+        connection.request("GET", "/healthz", headers={"Host": "localhost", "host": "localhost"})
+        assert connection.getresponse().status == 400
     assert command.send("GET", "/healthz", {}).status == 200
-    created = post("", {}, b'{"job": "shop.approve"}')
-    assert created.status == 201
-    job_id = json.loads(created.body)["id"]
-    # httptools serves this connection, so a missing body must still have no effect.
-    assert post(f"/{job_id}/signals/approval", OFFER | LENGTH, None).status == 400
-    command.broker.get_job(job_id).signal("approval", 42)
-    assert command.broker.get_job(job_id).result(timeout=TIMEOUT_S) == 42
