@@ -51,8 +51,8 @@ from embedq.storage.writer import Task
 
 #: Name prefix of sinks that are used for a single write.
 SINGLE_USE_PREFIX: Final = "once:"
-#: Name suffix of a sink's second record, whose `query` is the origin of the batch. Earlier
-#: releases ignore the record, and no sink name can contain the character.
+#: Name suffix of a sink's second record, whose `query` is the origin of the batch. No sink
+#: name can contain the character.
 _ORIGIN_SUFFIX: Final = "\n"
 #: How long a sink's latest batch number is kept: one year, or one day for a single-use sink.
 SINK_RETENTION_MS: Final = 365 * 24 * 3600 * 1000
@@ -347,6 +347,8 @@ def stage_publish(
 ) -> Published:
     """Publish the staged `parts` in order, in one transaction. A repeated batch adds nothing.
 
+    `origin` is stored in the same transaction, unless the sink is single-use.
+
     Raises:
         InvalidOption: The batch is older than the sink's latest, or repeats it with a different
             message count or from another `query`. With older="skip", it is ignored instead.
@@ -366,9 +368,8 @@ def stage_publish(
     count = sum(part.messages for part in parts)
     _recount_if_needed(engine, queue)
     now = engine.now_ms()
-    retention_ms = (
-        SINK_RETENTION_MS if not sink.startswith(SINGLE_USE_PREFIX) else SINGLE_USE_RETENTION_MS
-    )
+    is_single_use = sink.startswith(SINGLE_USE_PREFIX)
+    retention_ms = SINGLE_USE_RETENTION_MS if is_single_use else SINK_RETENTION_MS
     record = SinkRow(queue.id, sink, batch, count, now, now + retention_ms, query)
     earlier = _sink_record(engine, queue, sink)
     if earlier is None or batch > earlier.batch:
@@ -377,7 +378,7 @@ def stage_publish(
     else:
         _check_replay(queue, earlier, record, older)
     second = record._replace(name=sink + _ORIGIN_SUFFIX, query=origin)
-    store_origin = None if origin is None else Publish(second, (), now)
+    store_origin = None if origin is None or is_single_use else Publish(second, (), now)
     return PublishTask(engine, queue, record, parts, store_origin).run()
 
 

@@ -2,14 +2,12 @@
 
 import json
 import shutil
-import subprocess
-import sys
 
 import pytest
 
-from embedq import Broker, InvalidOption, MessagesGone
+from embedq import Broker, InvalidOption, MessagesGone, WrongVersion
+from embedq.broker.staging import stage_publish
 from embedq.spark import run_query
-from tests.processes import line_of
 from tests.spark import direct
 from tests.spark.checkpoints import forget_batch, suggested_start
 
@@ -103,7 +101,7 @@ def test_origin_is_ignored_after_a_batch_from_an_earlier_release(broker):
     publish(broker, 0, "a")
     admin = broker.backend.admin
     assert admin.batch_origin("out", "etl", 0)
-    admin.stage_publish("out", "etl", 1, [])
+    stage_publish(broker.backend, broker.backend.queues["out"], "etl", 1, [])
     assert admin.batch_origin("out", "etl", 1) is None
 
 
@@ -113,29 +111,39 @@ def test_starting_offset_keeps_the_deletions_that_its_query_had_accepted():
     assert direct.stream_of(options)._options.start.to_json() == offset
 
 
-HOST = """
-import sys, embedq
-with embedq.Broker(sys.argv[1], role="host"):
-    print("ready", flush=True)
-    sys.stdin.read()
-"""
-
-
-def test_released_host_continues_a_sink_and_its_hint_is_replaced(release_envs, tmp_path):
-    path, options = tmp_path / "released.db", plan(tmp_path / "query", 1, 2)
-    with Broker(path) as broker:
+def test_sink_continues_after_a_batch_without_an_origin(broker, tmp_path):
+    options = plan(tmp_path / "query", 1, 2, 3)
+    publish(broker, 0, "a", **options)
+    engine = broker.backend
+    stage_publish(engine, engine.queues["out"], "etl", 1, [])  # as releases up to 0.5.0 stored it
+    assert engine.admin.batch_origin("out", "etl", 1) is None
+    with pytest.raises(InvalidOption, match="startingOffsets=earliest") as caught:
         publish(broker, 0, "a", **options)
-    command, pipe = [sys.executable, "-c", HOST, str(path)], subprocess.PIPE
-    settings = {"env": release_envs["0.5.0"], "cwd": tmp_path, "text": True}
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, **settings) as host:
-        assert line_of(host).strip() == "ready"
-        with Broker(path, role="client") as broker:
-            for number, row in ((0, "x"), (1, "b"), (1, "y")):
-                publish(broker, number, row, **options)
-            with pytest.raises(InvalidOption, match="startingOffsets=earliest") as caught:
-                publish(broker, 0, "a", **options)
-            assert "olderBatches" not in str(caught.value)
-            assert stored(broker) == [b"a", b"b"]
+    assert "olderBatches" not in str(caught.value)
+    for row in ("b", "x"):
+        publish(broker, 2, row, **options)
+    assert stored(broker) == [b"a", b"b"]
+
+
+def test_single_use_sink_stores_no_origin(broker):
+    writer = direct.writer_of(broker.queue("out").spark_options())
+    result = writer.write(direct.bodies(b"a"))
+    writer.commit([result])
+    assert stored(broker) == [b"a"]
+    assert broker.backend.admin.batch_origin("out", result.sink, 0) is None
+
+
+def test_wrong_version_fails_a_commit_without_a_retry(broker, monkeypatch):
+    calls = []
+
+    def refuse(*arguments, **_):
+        calls.append(arguments)
+        raise WrongVersion("the host runs another release")
+
+    monkeypatch.setattr("embedq.broker.staging.PublishTask.run", refuse)
+    with pytest.raises(WrongVersion):
+        publish(broker, 0, "a")
+    assert (len(calls), stored(broker)) == (1, [])
 
 
 @pytest.mark.parametrize("foreach", [True, False], ids=["foreachBatch", "sink"])

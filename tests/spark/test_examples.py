@@ -1,4 +1,4 @@
-"""The current and the released Spark examples print their expected output."""
+"""The Spark examples print their expected output."""
 
 from __future__ import annotations
 
@@ -13,42 +13,25 @@ from pathlib import Path
 
 import pytest
 
-from tests import released
 from tests.docs import transcript
 from tests.docs.markdown import ROOT, readme_example
 from tests.spark import attached
 
 FOLDER = ROOT / "examples"
-#: The oldest release from which each example runs. The first two use the most features.
-OLDEST = {
-    "spark_pipeline": "0.1.0",
-    "spark_report": "0.5.0",
-    "spark_backfill": "0.3.0",
-    "spark_nightly": "0.2.0",
-    "spark_job": "0.1.0",
-}
-CURRENT = dict.fromkeys([*OLDEST, *sorted(path.stem for path in FOLDER.glob("spark_*.txt"))])
-EXAMPLES = [
-    *(("current", name) for name in CURRENT),
-    *(
-        (version, name)
-        for version in released.VERSIONS
-        for name, oldest in OLDEST.items()
-        if version in released.since(oldest)
-    ),
-]
+#: These two use the most features.
+FIRST = ("spark_pipeline", "spark_report")
+EXAMPLES = list(dict.fromkeys([*FIRST, *sorted(path.stem for path in FOLDER.glob("spark_*.txt"))]))
 
 
-@pytest.mark.parametrize(("version", "name"), EXAMPLES)
-def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
-    folder = FOLDER if version == "current" else released.examples(tmp_path, version)
-    path = folder / f"{name}.py"
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_example_output(name, spark, tmp_path, monkeypatch, capsys):
+    path = FOLDER / f"{name}.py"
     *killed, step = transcript.steps(path.with_suffix(".txt"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(sys, "argv", step.command.split())
     monkeypatch.setenv("EMBEDQ_PATH", str(tmp_path / "app.db"))
-    monkeypatch.syspath_prepend(folder)
+    monkeypatch.syspath_prepend(FOLDER)
     if "sample" in step.command:
         transcript.make_sample(tmp_path / "sample")
     for each in killed:  # a step that ends in SIGKILL needs its own process
@@ -65,9 +48,7 @@ def test_example_output(version, name, spark, tmp_path, monkeypatch, capsys):
         assert transcript.fits(each.output, f"{done.stdout}Killed\n"), done.stdout
     run(path)
     printed = capsys.readouterr().out
-    # 0.2.0 reworded this error message.
-    expected = step.output.replace("would fail the same way again", "is not retryable")
-    assert transcript.fits(expected, printed), printed
+    assert transcript.fits(step.output, printed), printed
     if name == "spark_report":
         check_demo_report(Path(printed.splitlines()[-1].removeprefix("open ")))
 

@@ -17,7 +17,7 @@ from embedq.spark.pipelines.reports import findings, formatting
 from embedq.spark.pipelines.reports.model import DeliveryStats, Durations, interval_for
 from embedq.spark.pipelines.reports.spikes import find_spike
 from tests import processes
-from tests.released import since
+from tests.released import VERSIONS
 from tests.spark import report_samples as samples
 
 pytestmark = pytest.mark.spark  # matplotlib and pyarrow are needed, but no JVM
@@ -316,8 +316,7 @@ def test_random_failures_at_a_constant_rate_are_not_a_spike():
         assert find_spike(samples.first_attempts(a=hours)) is None, hours
 
 
-@pytest.mark.parametrize("release", since("0.4.0"))
-def test_tables_start_with_the_columns_of_the_last_release(tmp_path, release_envs, release):
+def test_tables_start_with_the_columns_of_the_last_release(tmp_path, release_envs):
     from embedq.spark.pipelines.reports.tables import write_tables
 
     script = (
@@ -327,7 +326,7 @@ def test_tables_start_with_the_columns_of_the_last_release(tmp_path, release_env
         "tables.write_tables(data, Path('old'))"
     )
     processes.run(
-        [sys.executable, "-c", script], cwd=tmp_path, env=release_envs[release], check=True
+        [sys.executable, "-c", script], cwd=tmp_path, env=release_envs[VERSIONS[0]], check=True
     )
     write_tables(samples.nothing(), tmp_path)
     released = {path.name: path.read_text().strip() for path in (tmp_path / "old").glob("*.csv")}

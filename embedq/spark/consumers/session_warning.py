@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.broker.redaction import safe_redactor
 from embedq.errors import EmbedqError
 from embedq.storage import job_state_keys
@@ -20,7 +19,7 @@ _KEY_PREFIX: Final = job_state_keys.warning(job_state_keys.NO_SESSION)
 
 def set_session_warning(backend: Backend, run: Invocation, error: Exception | None) -> None:
     """Replace the warning of a job, or remove it if `error` is None. Stores only a change."""
-    if not run.route.job or not backend.supports(Feature.TURNS):
+    if not run.route.job:
         return
     lease = run.leases[0]
     queue = run.deliveries[0].queue

@@ -44,7 +44,6 @@ from embedq.spark.datasource.documents import (
     is_document,
 )
 from embedq.spark.datasource.job_columns import read_steps, read_tick
-from embedq.storage.read import scan
 from embedq.storage.read.scan import ScanResult, ScanSource
 
 _ATTEMPTS: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
@@ -65,23 +64,13 @@ class Names(NamedTuple):
 class RawColumns:
     """The stored columns of one scan result, converted to Arrow arrays on demand."""
 
-    def __init__(
-        self,
-        kind: ScanSource,
-        columns: tuple[str, ...],
-        part: ScanResult,
-        names: Names,
-        text_keys: Sequence[str] = (),
-    ) -> None:
-        listed = scan.list_names(kind, columns, part.written)
+    def __init__(self, part: ScanResult, names: Names, text_keys: Sequence[str] = ()) -> None:
         self.names = names
         self.text_keys = text_keys
         self.rows = part.rows
-        # A host of an earlier release omits the columns that it does not know.
-        omitted = dict.fromkeys(name for name in listed if name not in part.numbers)
         self._numbers = {name: _parse(lines) for name, lines in part.numbers.items()}
         self._texts = part.texts
-        self._same = part.same | omitted
+        self._same = part.same
         self._binary_cache: dict[str, pa.Array] = {}
         lengths = {len(numbers) for numbers in self._numbers.values()}
         if lengths != {part.rows} or not _is_sorted(self._numbers["position"]):
@@ -416,8 +405,6 @@ class BatchBuilder:
     """Converts scan results to Arrow batches of a fixed schema."""
 
     def __init__(self, kind: ScanSource, schema: StructType, names: Names) -> None:
-        self._kind = kind
-        self._raw = raw_columns(kind, schema)
         self._builders = [COLUMNS[kind][field.name].build for field in schema.fields]
         self._names = names
         has_keys = HAS_ONLY_STRINGS in schema.names
@@ -427,7 +414,7 @@ class BatchBuilder:
 
     def batch(self, part: ScanResult) -> pa.RecordBatch:
         """Convert a non-empty scan result."""
-        raw = RawColumns(self._kind, self._raw, part, self._names, self._text_keys)
+        raw = RawColumns(part, self._names, self._text_keys)
         arrays = [
             _cast(build(raw), field)
             for build, field in zip(self._builders, self._schema, strict=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from embedq.errors import InvalidOption, UnsupportedOption
+from embedq.errors import InvalidOption
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
@@ -97,10 +97,9 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def published(cls, admin: Admin, queue: str, sink: str, batch: int | None) -> Origin:
-        """Return the origin of a sink's latest batch. Releases up to 0.5.0 did not store it."""
-        with suppress(UnsupportedOption):
-            if batch is not None and (text := admin.batch_origin(queue, sink, batch)):
-                return msgspec.json.decode(text, type=cls)
+        """Return the origin of a sink's latest batch. Stored data up to 0.5.0 has none."""
+        if batch is not None and (text := admin.batch_origin(queue, sink, batch)):
+            return msgspec.json.decode(text, type=cls)
         return cls()
 
     def encode(self) -> str:

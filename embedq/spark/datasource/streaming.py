@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
-from embedq.errors import InvalidOption, NotRetained, UnsupportedOption
+from embedq.errors import InvalidOption, NotRetained
 from embedq.spark.datasource.options import ReadOptions
 from embedq.spark.datasource.positions import Offset, OffsetJson
 from embedq.spark.datasource.reader import (
@@ -307,14 +307,5 @@ def _register_group(admin: Admin, queue: str, options: ReadOptions, start: int |
     group = cast("str", options.group)
     if isinstance(start, str):
         admin.feed_register(queue, group, start, options.max_hold_s)
-        return
-    try:
+    else:
         admin.feed_register_after(queue, group, start, options.max_hold_s)
-    except UnsupportedOption:
-        _log.warning(
-            "queue %r: this host will delete the skipped messages up to seq %d unless a consumer "
-            "group or retain= needs them; upgrade embedq in the host to keep them",
-            queue,
-            start,
-        )
-        admin.feed_register(queue, group, "beginning", options.max_hold_s)

@@ -59,7 +59,6 @@ from embedq.errors import (
     MessagesGone,
     QueueFull,
     QueueNotFound,
-    UnsupportedOption,
 )
 from embedq.ipc.spark_credentials import refuse_passwords
 from embedq.limits import LIMITS
@@ -460,14 +459,9 @@ class Sink:
         )
 
         def publish(older: str) -> Published:
-            arguments = (options.queue, sink, batch, parts, older)
-            if not sink.startswith(SINGLE_USE_PREFIX):
-                with suppress(UnsupportedOption):
-                    return admin.stage_publish_origin(*arguments, query, origin.encode())
-            if query is not None:
-                with suppress(UnsupportedOption):  # an older host compares only the row counts
-                    return admin.stage_publish_query(*arguments, query)
-            return admin.stage_publish(*arguments)
+            return admin.stage_publish_origin(
+                options.queue, sink, batch, parts, older, query, origin.encode()
+            )
 
         with self._connect("commit") as admin:
             if options.consecutive and batch:
@@ -510,7 +504,7 @@ class Sink:
                 raise InvalidOption(problem, hint=hint, argument="sinkId")
         try:
             skipped = publish(older)
-        except InvalidOption as error:  # the hint of an older host can lose rows
+        except InvalidOption as error:  # the host cannot name the offset to restart from
             raise InvalidOption(error.message, hint=hint, argument="sinkId") from None
         if may_differ:
             message = "%s; skipping batch %d, whose rows may differ. If it is not a retry, %s"

@@ -221,8 +221,7 @@ class _Archive:
         first = max(self.dataset.last_number(), self.finished + shift) + 1
         writer = _BatchWriter(str(self._folder), self._include, first - (self.finished + 1))
         if writer.shift != shift:
-            # `behind` makes earlier releases omit the rows that are already archived.
-            self.checkpoint.write_record(_NUMBERING, {"shift": writer.shift, "behind": True})
+            self.checkpoint.write_record(_NUMBERING, {"shift": writer.shift})
 
         def write(batch: DataFrame, number: int) -> None:
             report(writer.write(batch, number))

@@ -30,7 +30,7 @@ MANIFEST: Final = "_commit/manifest.json"
 #: The record of a dataset's subscription, and of the end offset and the last batch of its latest
 #: complete run. It remains when the checkpoint is removed. Releases up to 0.2.0 did not write it.
 SUMMARY: Final = "_archive.json"
-#: The number of the batch that was begun last, by which release 0.4.0 finds an uncommitted one.
+#: In stored data of release 0.4.0, only this record shows that the last batch is uncommitted.
 _STARTED: Final = "_started/batch.json"
 #: The number from which all committed batches have manifests.
 _MANIFESTS_FROM: Final = "_started/manifests.json"
@@ -201,8 +201,6 @@ class Dataset:
         recorded = self.directory.read_record(_MANIFESTS_FROM)
         if recorded is None or number < recorded["batch"]:
             self.directory.write_record(_MANIFESTS_FROM, {"batch": number})
-        if self.directory.read_record(_STARTED) != {"batch": number}:
-            self.directory.write_record(_STARTED, {"batch": number})
         return self.directory / f"batch={number:08}"
 
     def _current(self, names: Sequence[BatchName]) -> Iterator[Batch]:

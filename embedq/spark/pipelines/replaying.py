@@ -471,7 +471,8 @@ class _Target:
     def write(self, rows: DataFrame, batch: _Batch, origin: Origin) -> None:
         """Publish one batch in position order, unless it is already published."""
         part = rows.where((rows.position > batch.after) & (rows.position <= batch.through))
-        # Earlier releases read the batch id as the position. It must also grow after a restore.
+        # In stored data without an origin, the batch id is the position. Ids must continue above
+        # it, and must also grow after a restore.
         self._newest = max(batch.through, self._newest + 1)
         (
             part.orderBy("position", "id")
