@@ -32,7 +32,10 @@ from tests.processes import TIMEOUT_S, run
 from tests.web.harness import TOKEN, Client
 
 
-def test_debounced_calls_keep_the_newest_arguments_and_their_context(brokers, database):
+@pytest.mark.parametrize("row_format", [b"\1", b"\2"], ids=["current", "stored by 0.10.0"])
+def test_debounced_calls_keep_the_newest_arguments_and_their_context(
+    brokers, database, monkeypatch, row_format
+):
     broker, tenant = brokers(), ContextVar("tenant")
     broker.propagate(tenant)
     job = broker.job(lambda n: [n, tenant.get()], name="job")
@@ -41,11 +44,11 @@ def test_debounced_calls_keep_the_newest_arguments_and_their_context(brokers, da
         tenant.set(f"tenant {n}")
         return enqueue(database, job, n, unique_key="doc", debounce=delay)
 
-    handles = [copy_context().run(debounced, n, "1h") for n in range(3)]
-    # Releases up to 0.4.0 keep a row of another format, instead of discarding it as a duplicate.
-    assert {
-        bytes(row[0])[:1] for row in database.execute("SELECT message FROM embedq_outbox")
-    } == {b"\2"}
+    with monkeypatch.context() as patch:
+        patch.setattr("embedq.app.outbox.rows._FORMAT", row_format)
+        handles = [copy_context().run(debounced, n, "1h") for n in range(3)]
+    stored = database.execute("SELECT message FROM embedq_outbox")
+    assert {bytes(message)[:1] for (message,) in stored} == {row_format}
     with broker:
         wait_until(lambda: [each.args for each in broker.jobs.list()] == [[2]])
         handles.append(copy_context().run(debounced, 3, 0))

@@ -11,9 +11,8 @@ from contextlib import closing
 
 import pytest
 
-from embedq import Broker, Limits, OutboxError, OutboxNotAttached, UnsupportedOption, UsageError
+from embedq import Broker, Limits, OutboxError, OutboxNotAttached, UsageError, WrongVersion
 from embedq.app.outbox.table import Table
-from embedq.app.outbox.transfer import Transfer
 from embedq.broker.admin import Admin
 from embedq.testing import Sandbox, temporary_databases
 from tests.outbox.databases import Database
@@ -392,38 +391,28 @@ def test_child_of_a_fork_inherits_no_connection_and_can_relay(database, path):
     wait_until(lambda: all(each.name != "embedq-outbox" for each in threading.enumerate()))
 
 
-@only_sqlite
-@pytest.mark.slow
-def test_older_host_gives_a_clear_error_and_the_rows_remain(
-    brokers, database, path, tmp_path, release_envs
+@pytest.mark.parametrize("method", ["outbox_generation", "outbox_put"])
+def test_relay_keeps_its_rows_and_retries_after_wrong_version(
+    brokers, database, monkeypatch, caplog, method
 ):
-    import subprocess
-    import sys
+    refusals = []
 
-    from tests.processes import kill, line_of
+    def refuse(*_):
+        refusals.append(1)
+        raise WrongVersion("the host runs another release")
 
-    code = (
-        "import sys, embedq; broker = embedq.Broker(sys.argv[1]); broker.wait_until_served(); "
-        "print(flush=True); sys.stdin.read()"
-    )
-    with subprocess.Popen(
-        [sys.executable, "-c", code, path],
-        env=release_envs["0.2.0"],
-        cwd=tmp_path,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    ) as host:
-        try:
-            line_of(host)
-            broker = brokers()
-            commit(database, broker.queue("q"), b"x")
-            broker.start()
-            with pytest.raises(UnsupportedOption, match="outboxes"):
-                outbox_of(broker).transfer(Transfer.move_all)
-            assert database.rows() == 1
-        finally:
-            kill(host)
-    assert broker.queue("q").get(TIMEOUT_S).body == b"x"  # this process has taken over
+    broker = brokers()
+    queue = broker.queue("q")
+    commit(database, queue, b"x")
+    with monkeypatch.context() as patch:
+        patch.setattr(Admin, method, refuse)
+        patch.setattr(Admin, "outbox_report", refuse)
+        broker.start()
+        wait_until(lambda: len(refusals) > 4)
+        assert database.rows() == 1
+    wait_until(lambda: database.rows() == 0)
+    assert bodies(queue) == [b"x"]
+    assert caplog.text.count("the relay will retry: the host runs another release") == 1
 
 
 @only_sqlite

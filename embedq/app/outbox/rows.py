@@ -16,8 +16,7 @@ from embedq.storage.read.outbox import OutboxMessage
 
 #: A stored message is this byte, a CRC-32 of the rest, and an `OutboxMessage` in MessagePack.
 _FORMAT: Final = b"\x01"
-#: The same for a debounced call. Releases up to 0.4.0 keep such a row instead of discarding it as
-#: the duplicate of a waiting call.
+#: In stored data of releases 0.5.0 to 0.10.0, a debounced call starts with this byte instead.
 _DEBOUNCED_FORMAT: Final = b"\x02"
 _PREFIX_BYTES: Final = 5
 _encode = msgspec.msgpack.Encoder().encode
@@ -42,9 +41,7 @@ def new_rows(
     for key, draft in zip(new_outbox_ids(now_ms, len(drafts)), drafts, strict=True):
         headers = {**(draft.headers or {}), **({OUTBOX_ID_HEADER: key} if is_job else {})}
         data = _encode(OutboxMessage(key, replace(draft, headers=headers or None), is_job))
-        message = (
-            (_FORMAT if draft.max_delay_ms is None else _DEBOUNCED_FORMAT) + _checksum(data) + data
-        )
+        message = _FORMAT + _checksum(data) + data
         rows.append(NewRow(key=key, scope=scope, queue=queue, enqueued_at=now_ms, message=message))
     return rows
 

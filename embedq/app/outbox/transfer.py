@@ -16,7 +16,6 @@ from embedq.app.outbox.rows import decode_message
 from embedq.app.outbox.table import Owner, Table
 from embedq.broker.backend import Backend
 from embedq.broker.encoding import truncate_text
-from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, InvalidPayload, OutboxNotAttached, QueueFull, QueueNotFound
 from embedq.ids import MessageIds
 from embedq.limits import MIB
@@ -115,8 +114,6 @@ class Transfer:
         """Send a batch to the host, and return the keys of the rows that are now stored."""
         if not (messages := list(batch.values())):
             return []
-        if any(message.draft.max_delay_ms is not None for message in messages):
-            self._backend.require(Feature.DEBOUNCE)
         try:
             result = self._backend.admin.outbox_put(outbox, self._generation, queue, messages)
         except QueueNotFound:
