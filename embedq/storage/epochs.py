@@ -39,7 +39,7 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
     messages: int
     history: int
     dead: int
-    #: These two are -1 if unknown. A host before 0.9.0 removes them from all records.
+    #: These two are -1 if unknown. Stored data up to 0.8.0 lacks them in all records.
     queues: int = -1
     groups: int = -1
 

@@ -6,10 +6,8 @@ import sqlite3
 from typing import Final
 
 VERSION: Final = 2
-#: The releases that cannot host a later format.
-RELEASES: Final = ("0.1.0", "0.2.0")
 
-#: Release 0.2.0 stores and sends the unique key of a job as a dedup key with this prefix.
+#: Release 0.2.0 stored the unique key of a job as a dedup key with this prefix.
 UNIQUE_PREFIX: Final = "embedq-unique:"
 UNIQUE_KEY: Final = f"substr(key,{len(UNIQUE_PREFIX) + 1})"
 

@@ -2,7 +2,7 @@
 
 The position (`place`) is a new seq, so it sorts after earlier puts and before later ones. It is
 stored with the priority as a negative number in `delivery.due`, which needs no extra column or
-index. Older versions read it as a retry that is already due.
+index.
 """
 
 from __future__ import annotations

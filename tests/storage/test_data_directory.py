@@ -20,6 +20,7 @@ from embedq.storage.inspect import check
 from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
 from tests.platforms import WINDOWS, needs
+from tests.released import VERSIONS
 from tests.storage.lock_contenders import OWNER, program, read_json, try_lock_in_subprocess
 
 fcntl = None if WINDOWS else importlib.import_module("fcntl")
@@ -132,14 +133,16 @@ else:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("engine")
-def test_released_version_cannot_become_a_second_host(path, released_env):
+def test_wrong_version_cannot_become_a_second_host(path, release_envs):
+    released_env = release_envs[VERSIONS[0]]
     assert python(OPEN_STORE, path, released_env).split() == ["refused", str(os.getpid())]
     read_every_file(path)
     assert python(OPEN_STORE, path, released_env).startswith("refused")
 
 
 @pytest.mark.slow
-def test_host_of_the_released_version_excludes_this_version(path, released_env):
+def test_file_is_not_opened_while_a_wrong_version_hosts_it(path, release_envs):
+    released_env = release_envs[VERSIONS[0]]
     command = [sys.executable, "-c", OPEN_STORE + "sys.stdin.read()", path]
     with subprocess.Popen(
         command, cwd=path.parent, env=released_env, stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -120,11 +120,6 @@ class OwnerLock:
         self._replaced: _Record | None = None
 
     @property
-    def previous_version(self) -> str:
-        """The version of embedq that wrote the record in `previous`, if known."""
-        return "" if self._replaced is None else self._replaced.version
-
-    @property
     def held(self) -> bool:
         """True between `acquire` and `release`, in the process that acquired it."""
         return self._fd >= 0 and self._pid == os.getpid()

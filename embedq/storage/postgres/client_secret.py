@@ -12,7 +12,7 @@ from embedq.storage.database import translate_server_errors
 from embedq.storage.postgres import election, schema
 from embedq.storage.postgres.connection import PostgresConnection
 
-#: Hosts that write an earlier format do not notice a rotation.
+#: Stored data of an earlier format must be migrated before its secret can be rotated.
 _SINCE_FORMAT: Final = 5
 _TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.1
