@@ -50,7 +50,7 @@ class BatchProducer:
                 seqs = backend.put_many(queues[0], bodies, JSON)
                 return list(map(Receipt, repeat(backend.ids), seqs))
         with _traced_drafts(backend, queues, batches) as (drafts, receipts):
-            if len(drafts) == 1:  # which released hosts also support
+            if len(drafts) == 1:
                 receipts.extend(backend.put_drafts(*drafts[0], timeout))
             else:
                 receipts.extend(backend.put_batches(drafts, timeout))

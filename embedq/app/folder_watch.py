@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from embedq.app.options import Encoder, check_flag
 from embedq.app.settings import expand_home
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import EmbedqError, UnsupportedOption, invalid_value
+from embedq.errors import EmbedqError, invalid_value
 from embedq.message import Draft
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, is_in_use, is_junction, open_descriptor
 from embedq.policy import Duration
@@ -342,14 +342,13 @@ class FolderWatch:
             (str(draft.dedup_key), state.ctime_ns // 1_000_000 + DEDUP_WINDOW_MS)
             for _, state, draft in duplicates
         ]
-        with suppress(UnsupportedOption):
-            for index in self._backend.admin.extend_dedup_keys(self.queue, keys):
-                _log.warning(
-                    "queue %r: ignored %r, because the same path and content were put before; "
-                    "if it is a new file that must be handled, give it another name",
-                    self.queue,
-                    duplicates[index][0],
-                )
+        for index in self._backend.admin.extend_dedup_keys(self.queue, keys):
+            _log.warning(
+                "queue %r: ignored %r, because the same path and content were put before; "
+                "if it is a new file that must be handled, give it another name",
+                self.queue,
+                duplicates[index][0],
+            )
 
     def _on_unreadable(self, path: str, state: _FileState, error: Exception) -> None:
         """Report a file once, and either skip it until it changes or try it again."""

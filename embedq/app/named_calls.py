@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from embedq.app.options import make_draft
-from embedq.broker.features import Feature
 from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER
 from embedq.errors import QueueNotFound
 from embedq.jobs.unique_keys import merge_options
@@ -24,7 +23,6 @@ class NamedProducer:
     """Stores the calls of one job. Without `queue`, it uses `find_job_queue`."""
 
     def __init__(self, backend: Backend, name: str, queue: str | None = None) -> None:
-        backend.require(Feature.JOBS)
         self._backend = backend
         self.queue = backend.declare(queue or find_job_queue(backend, name), {})
         backend.admin.job_register(self.queue.name)
@@ -48,9 +46,8 @@ def call_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
 def find_job_queue(backend: Backend, name: str, option: str = "--queue") -> str:
     """Return the queue that the latest worker has declared for a job. Raises QueueNotFound.
 
-    Workers and hosts up to 0.6.0 do not store it, so calls and schedules are the fallback.
+    Calls and schedules are the fallback, because stored data up to 0.6.0 lacks the declaration.
     """
-    backend.require(Feature.JOBS)
     admin = backend.admin
     declared = {
         job: consumer.queue
@@ -58,7 +55,7 @@ def find_job_queue(backend: Backend, name: str, option: str = "--queue") -> str:
         for consumer in process.consumers
         for job in consumer.jobs or ()
     }
-    if name not in declared and backend.supports(Feature.DEFAULT_JOB_QUEUES):
+    if name not in declared:
         declared = admin.job_default_queues() | declared
     if name in declared:
         return declared[name]
@@ -67,7 +64,7 @@ def find_job_queue(backend: Backend, name: str, option: str = "--queue") -> str:
     for schedule in admin.schedule_list():
         if schedule.definition.job == name:
             return schedule.definition.queue
-    queues = admin.job_queues() if backend.supports(Feature.JOB_DISCOVERY) else admin.queues()
+    queues = admin.job_queues()
     if name in queues and name not in declared.values():
         return name
     similar = get_close_matches(name, [*declared, *queues], 1)

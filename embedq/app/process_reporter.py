@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import (
     LISTED_MAX,
     REPORT_INTERVAL_S,
@@ -63,7 +62,7 @@ class ProcessReporter(ServiceFactory):
         reported = False
         while not thread.stopped:
             info = replace(self._describe(), session=cast("RemoteEngine", backend).session)
-            if (info.consumers or info.listeners) and backend.supports(Feature.MONITORING):
+            if info.consumers or info.listeners:
                 with suppress(EmbedqError):  # a failover is in progress
                     backend.admin.report_process(key, info)
                     reported = True

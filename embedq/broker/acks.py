@@ -274,10 +274,7 @@ class ReleaseTask(SettleTask):
 
     def _report(self, count: int) -> None:
         group = self._group
-        # The message precedes those that were prefetched after it. A 0.2.0 consumer responds to a
-        # recall with a larger release, which must not cause another recall.
-        if count == 1:
-            self._engine.recalls.recall(group.queue.id)
+        self._engine.recalls.recall(group.queue.id)  # they precede the prefetched messages
         self._engine.events.emit(
             "released", times=count, queue=group.queue.name, group=group.name, count=count
         )

@@ -100,7 +100,7 @@ class DeclaredLimits:
     def had_higher_limit(self, group: GroupState, seq: int) -> bool:
         """Return whether a message may have attempts left under a limit that was never stored.
 
-        Hosts up to 0.6.0 kept a consumer's limit in memory. A retry beyond the queue's limit
+        Stored data up to 0.6.0 lacks the limits of consumers. A retry beyond the queue's limit
         shows that there was one, so only the group's next consumer can dead-letter the message.
         """
         store = self._store

@@ -12,10 +12,9 @@ from zlib import crc32
 from embedq.broker import queue_defaults, registry
 from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.attempt_limits import JobLimits
-from embedq.broker.claim import ClaimRequest, ClaimResult, ClaimTask, abandon_claim, run_claim
+from embedq.broker.claim import ClaimRequest, ClaimResult, ClaimTask, run_claim
 from embedq.broker.core import ExclusiveOpsTask
-from embedq.broker.crash_reports import host_crash_error, host_crash_summary
-from embedq.broker.dead_letters import record_dead_letter
+from embedq.broker.crash_reports import host_crash_summary
 from embedq.broker.declared_limits import DeclaredLimits
 from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
@@ -36,7 +35,7 @@ from embedq.broker.purge import cancel_messages
 from embedq.broker.put import PlainPut, RowsPut, put_bounded, run_put
 from embedq.broker.recalls import Recalls
 from embedq.broker.redaction import Redact, safe_redactor
-from embedq.broker.refill import advance_key, rebuild_index
+from embedq.broker.refill import rebuild_index
 from embedq.broker.retries import expire_leases
 from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
 from embedq.broker.single import AckOneTask, claim_one
@@ -764,62 +763,6 @@ class Engine:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    # Compatibility aliases (0.1.0).
-
-    abandon = abandon_claim
-    buried = record_dead_letter
-    declared = registry.register_queue
-    end_leases = expire_leases
-    end_of = host_crash_summary
-    keep = auto_renew
-    key_settled = advance_key
-    rebuild = rebuild_index
-    unkeep = stop_auto_renew
-    words_of = host_crash_error
-    inheritance = property(lambda self: self.recovered_leases)
-    listeners = property(lambda self: self.listener_session)
-    office = property(lambda self: self.admin)
-    returns = property(lambda self: self.pending_releases)
-    upkeep = property(lambda self: self.maintenance)
-
-    def bound_attempts(self, group: GroupState, most: int) -> None:
-        """Alias of `set_max_attempts`."""
-        self.set_max_attempts(group, most)
-
-    def exchange(
-        self,
-        group: GroupState,
-        pairs: SettlePairs = (),
-        most: int = 1,
-        *,
-        lease_s: float | None = None,
-        timeout: float | None = 0.0,
-        waiter: Waiter | None = None,
-        session: int | None = None,
-        keep: bool = False,  # noqa: ARG002
-    ) -> ClaimResult:
-        """Alias of `settle_and_claim`."""
-        return self.settle_and_claim(
-            group, pairs, most, lease_s=lease_s, timeout=timeout, waiter=waiter, session=session
-        )
-
-    async def aexchange(
-        self,
-        group: GroupState,
-        pairs: SettlePairs = (),
-        most: int = 1,
-        *,
-        lease_s: float | None = None,
-        timeout: float | None = 0.0,
-        waiter: LoopWaiter | None = None,
-        session: int | None = None,
-        keep: bool = False,  # noqa: ARG002
-    ) -> ClaimResult:
-        """Alias of `asettle_and_claim`."""
-        return await self.asettle_and_claim(
-            group, pairs, most, lease_s=lease_s, timeout=timeout, waiter=waiter, session=session
-        )
 
 
 def _successor_claim(tails: Sequence[KeyTail]) -> Callable[..., ClaimTask]:

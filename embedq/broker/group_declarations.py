@@ -6,8 +6,6 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from embedq.broker.features import Feature
-from embedq.broker.registry import FIRST
 from embedq.support.humanize import pluralize
 
 if TYPE_CHECKING:
@@ -18,15 +16,8 @@ _log = logging.getLogger("embedq")
 
 def declare_groups(backend: Backend, queue: QueueHandle, names: Iterable[str], start: str) -> None:
     """Create the groups that are missing, and warn about each that skips waiting messages."""
-    admin = backend.admin
-    if not backend.supports(Feature.GROUP_DECLARATIONS):
-        if start == FIRST:
-            start = "auto" if admin.info(queue.name).groups else "beginning"
-        for name in names:
-            backend.group(queue, name, start)
-        return
     for name in names:
-        if skipped := admin.declare_group(queue.name, name, start):
+        if skipped := backend.admin.declare_group(queue.name, name, start):
             _log.warning(
                 "queue %r: the new group %r starts with new messages, and skips %s. To receive "
                 "those that are still stored, call queue.group(%r, start='beginning'). If an "

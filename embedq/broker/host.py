@@ -28,7 +28,6 @@ def open_engine(
     limits: Limits = LIMITS,
     maintenance: bool = True,
     survivors: Collection[bytes] | None = None,
-    upkeep: bool = True,  # Compatibility alias (0.1.0).
 ) -> Engine:
     """Open a database as its host.
 
@@ -43,7 +42,6 @@ def open_engine(
         survivors: Tokens of local client sessions that may have outlived the previous host. Their
             open deliveries, and those of remote clients, stay leased until the IPC server resolves
             them. None if there will be no IPC server.
-        upkeep: The former name of `maintenance`. The thread starts only if both are true.
 
     Returns:
         The engine, which the caller must close.
@@ -69,7 +67,7 @@ def open_engine(
     except BaseException:
         engine.close()  # otherwise the file lock would block every other process
         raise
-    if maintenance and upkeep:
+    if maintenance:
         engine.maintenance.start()
     return engine
 

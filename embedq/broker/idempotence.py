@@ -35,7 +35,7 @@ class RequestLog:
         self.session = session
         stored = (results or {}).items()
         self.results: dict[int, PutResult] = {n: result for n, result in stored if n > 0}
-        #: See `call_records`. They are stored under negated numbers, which older hosts ignore.
+        #: See `call_records`. They are stored under negated numbers, next to the puts.
         self.calls = {-n: record for n, (record, _) in stored if n < 0 and type(record) is list}
         self._calls_expire = SystemClock.monotonic() + _CALLS_KEPT_S
         self.confirmed = 0

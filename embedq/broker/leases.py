@@ -30,7 +30,7 @@ def counter_before(epoch: int) -> int:
 def is_unique_counter(counter: int) -> bool:
     """Return whether a fencing token is unique across epochs.
 
-    Hosts of earlier versions restarted their tokens at 1 in each epoch.
+    In stored data of early releases, the tokens restart at 1 in each epoch.
     """
     return counter > 1 << _COUNT_BITS
 

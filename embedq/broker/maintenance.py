@@ -452,8 +452,6 @@ class Maintenance:
                     queue.needs_collect = True
             engine.counts_exact = True
 
-    round = run_once  # Compatibility alias (0.1.0).
-
 
 class SaveCounts(Task):
     """Save counts and floors, so that the next host does not have to recompute them."""

@@ -154,12 +154,7 @@ def cancel_messages(engine: Core, queue: QueueState, seqs: Sequence[int]) -> lis
     task = CancelTask(engine, queue, seqs)
     with engine.prefetched.recalled(queue, seqs):
         engine.writer.run(task)
-    if not task.leased:
-        return task.removed
-    with engine.recalls.released(queue, task.leased):  # a 0.2.0 consumer may have prefetched them
-        again = CancelTask(engine, queue, task.leased)
-        engine.writer.run(again)
-    return [*task.removed, *again.removed]
+    return task.removed
 
 
 class PurgeTask(CancelTask):

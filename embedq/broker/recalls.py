@@ -9,33 +9,19 @@ every process before the call that caused it returns.
 from __future__ import annotations
 
 import mmap
-import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
 
 from embedq.broker.ready import PRIORITY_LEVELS
-from embedq.broker.state import QueueState
-from embedq.clock import SystemClock
 from embedq.support.locks import new_rlock
 
 #: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.
 _ROWS: Final = 128
-#: A row has one counter per priority, the number of callers that have suspended prefetching, and
-#: the Unix time of the latest prefetch by a 0.2.0 consumer, which that consumer writes.
+#: A row has one counter per priority, a word that is nonzero once the table is retired, and an
+#: unused word. The layout is stored data: a host retires the file that a crashed host has left.
 SUSPENDED: Final = PRIORITY_LEVELS
-PREFETCHED_AT: Final = PRIORITY_LEVELS + 1
 _ROW_WORDS: Final = PRIORITY_LEVELS + 2
 TABLE_BYTES: Final = 8 * _ROWS * _ROW_WORDS
-
-_RECENT_S: Final = 5
-_POLL_S: Final = 0.002
-_POLLS: Final = 250
-
-
-def unix_seconds() -> int:
-    """Return the value for `PREFETCHED_AT`. It uses real time, which all processes share."""
-    return int(SystemClock.time())
 
 
 class Recalls:
@@ -72,32 +58,3 @@ class Recalls:
         private = Recalls()
         private.retire()
         self._words = private._words
-
-    @contextmanager
-    def released(self, queue: QueueState, seqs: Sequence[int]) -> Iterator[None]:
-        """Like `Prefetched.recalled` for 0.2.0 consumers, which must release messages themselves.
-
-        Waits up to half a second, and only if such a consumer has prefetched recently.
-        """
-        row = self.row(queue.id)
-        if abs(unix_seconds() - row[PREFETCHED_AT]) > _RECENT_S:
-            yield
-            return
-        with self._lock:
-            row[SUSPENDED] += 1
-        try:
-            leases = [
-                lease
-                for group in list(queue.groups)
-                for seq in seqs
-                if (lease := group.leases.get(seq)) is not None
-            ]
-            self.recall(queue.id)
-            for _ in range(_POLLS):
-                if not any(lease.is_held for lease in leases):
-                    break
-                time.sleep(_POLL_S)
-            yield
-        finally:
-            with self._lock:
-                row[SUSPENDED] -= 1

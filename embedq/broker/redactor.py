@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from embedq.broker.redaction import HIDDEN, Patterns, Redact, safe_redactor
 from embedq.broker.redaction_rules import Literals, Rule, parse_position, position_rules
-from embedq.errors import InvalidOption, UnsupportedOption
+from embedq.errors import InvalidOption
 from embedq.headers import decode_headers, without_credentials
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.read.job_failures import redacted_names
@@ -110,10 +110,9 @@ class Redactor:
         positions = extended._positions = dict(self._positions)  # noqa: SLF001
         if not self._names:
             return extended
-        with suppress(UnsupportedOption):  # a host of an older version stores none
-            for job, parameters in source.job_signatures().items():
-                for _, text in position_rules(job, parameters, self._names):
-                    positions[job] = [*positions.get(job, ()), parse_position(text)[1]]
+        for job, parameters in source.job_signatures().items():
+            for _, text in position_rules(job, parameters, self._names):
+                positions[job] = [*positions.get(job, ()), parse_position(text)[1]]
         return extended
 
     def for_body(self, body: bytes | None) -> Redactor:

@@ -14,7 +14,6 @@ from embedq.broker.engine import Engine
 from embedq.broker.group_removal import clean_up_groups
 from tests.app.deployments import ROLES, command, drain, hosted
 from tests.polling import wait_until
-from tests.processes import TIMEOUT_S
 
 
 def put(location, *numbers):
@@ -279,24 +278,3 @@ def test_import_leaves_the_backlog_to_the_application(location, tmp_path, order)
     assert "embedq delete orders --group mail" in outputs["dead"]
     groups = ("default", "billing", "mail")
     assert run(location, *groups) == {group: [1] for group in groups}
-
-
-_OLDER_HOST = """
-import sys
-from embedq import Broker
-with Broker(sys.argv[1]) as broker:
-    broker.queue("orders", int).put(1)
-    print(flush=True)
-    sys.stdin.read()
-"""
-
-
-@pytest.mark.slow
-def test_first_start_with_an_older_host(path, tmp_path, release_envs):
-    arguments = [sys.executable, "-c", _OLDER_HOST, str(path)]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(arguments, env=release_envs["0.5.0"], cwd=tmp_path, **pipes) as host:
-        host.stdout.readline()
-        assert run(path, "shipping", "billing") == {"shipping": [1], "billing": [1]}
-        host.stdin.close()
-        assert host.wait(TIMEOUT_S) == 0

@@ -5,7 +5,6 @@ import re
 import pytest
 
 from embedq import Broker, InvalidOption, Queue
-from embedq.app import options as app_options
 from embedq.jobs.job import JobOptions
 from embedq.workers.option_types import ConsumerOptions, LimitOptions, PoolOptions
 
@@ -51,7 +50,3 @@ def test_docstrings_describe_exactly_the_declared_options():
 def test_hint_for_an_unknown_option_lists_the_declared_ones(broker, queue):
     assert hint_for_unknown_option(queue.consumer) == list(ConsumerOptions.__annotations__)
     assert hint_for_unknown_option(broker.job) == list(JobOptions.__annotations__)
-
-
-def test_consumer_options_are_importable_by_their_released_path():
-    assert app_options.ConsumerOptions is ConsumerOptions

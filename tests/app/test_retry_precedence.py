@@ -10,15 +10,12 @@ import pytest
 from embedq import Broker, Retry, RetryPolicy, step
 from embedq.app.database_copy import copy_database
 from embedq.broker.core import StoreOnlyTask
-from embedq.broker.engine import Engine
-from embedq.broker.features import Feature
 from embedq.broker.host import open_engine
 from embedq.errors import StoreFull
 from embedq.storage import statements as sql
 from embedq.storage.ops.groups import SaveAttemptLimits
 from embedq.storage.salvage import salvage
 from embedq.testing import Sandbox
-from tests import processes
 from tests.interop.sspq_client import Sspq
 from tests.jobs.deploy import LOCATION, VARIABLE, declare_in_worker, deploy
 from tests.polling import wait_until
@@ -365,7 +362,7 @@ def test_copy_backup_and_salvage_keep_the_limit(location, tmp_path):
     assert {limit_for_reader(each) for each in copies} == {50}
 
 
-# Released processes
+# Data that a release has stored
 
 RELEASED = """
 from embedq import Broker, Retry, RetryPolicy
@@ -373,67 +370,33 @@ broker = Broker("q.db")
 {}
 with broker:
     {}
-    print("ready", flush=True)
-    input()
 """
-CONSUMER = "broker.queue('q').consumer(lambda body: Retry(0), retry={})"
 
 
-@pytest.fixture(params=since("0.6.0"))
-def released(request, release_envs, path):
-    """Start a process of a release. It stops at the end of the returned context."""
-
-    def start(declarations="", code="pass"):
-        command = [sys.executable, "-c", RELEASED.format(declarations, code)]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        with ExitStack() as stack:
-            process = subprocess.Popen(command, cwd=path.parent, env=env, **pipes)
-            stack.enter_context(process)
-            stack.callback(process.communicate, "\n", TIMEOUT_S)
-            processes.lines_until(process, "ready")
-            return stack.pop_all()
-
-    env = release_envs[request.param]
-    return start
+def run_release(env, path, declarations="", code="pass"):
+    command = [sys.executable, "-c", RELEASED.format(declarations, code)]
+    subprocess.run(command, cwd=path.parent, env=env, check=True, timeout=TIMEOUT_S)
 
 
 @pytest.mark.slow
-def test_released_worker_sets_and_removes_the_limit(released, path):
-    with open_broker(path) as host:
-        host.queue("q", max_attempts=3)
-        host.wait_until_served()
-        for policy, expected in (("RetryPolicy(7)", 7), ("None", 3), ("RetryPolicy(2)", 2)):
-            with released(CONSUMER.format(policy)):
-                assert attempts(host) == expected
-    assert limit_for_reader(path) == 2
+@pytest.mark.parametrize("release", since("0.7.0"))
+def test_limit_that_a_release_has_stored_applies_to_a_reader(release_envs, release, path):
+    consumer = "broker.queue('q').consumer(lambda body: Retry(0), retry=RetryPolicy(7))"
+    run_release(release_envs[release], path, consumer)
+    assert limit_for_reader(path) == 7
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("limit", "expected"), [(9, 9), (None, 5)])
-def test_limit_declared_to_a_released_host_is_stored_by_the_next(released, path, limit, expected):
-    with worker(path, 7):
-        pass
-    with ExitStack() as host:
-        host.enter_context(released())
-        with worker(path, limit) as broker:
-            assert attempts(broker) == expected
-            host.close()
-            wait_until(lambda: attempts(broker) == expected)
-    assert limit_for_reader(path) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("released", ["0.6.0"], indirect=True)
 @pytest.mark.parametrize("failures", [5, 7])
 def test_reader_keeps_the_retries_of_a_limit_that_a_release_did_not_store(
-    released, path, failures
+    release_envs, path, failures
 ):
     code = (
         "queue = broker.queue('q'); queue.put(1); engine = broker.backend; "
         "engine.set_max_attempts(engine.group(engine.queues['q']), 50); "
         f"[queue.get().nack(delay=0) for _ in range({failures})]"
     )
-    released(code=code).close()
+    run_release(release_envs["0.6.0"], path, code=code)
     for _ in range(2):
         with open_broker(path) as reader:
             delivery = reader.queue("q").get(timeout=1)
@@ -495,13 +458,6 @@ def test_default_retry_byte_ends_an_interrupted_fourth_attempt(path):
     subprocess.run([sys.executable, "-c", program], cwd=path.parent, check=True, timeout=TIMEOUT_S)
     with worker(path, None) as broker:
         assert attempts(broker, lambda: None) == 4
-
-
-def test_default_retry_byte_is_the_own_limit_for_an_earlier_host(path, monkeypatch):
-    monkeypatch.setattr(Engine, "supports", lambda _, each: each is not Feature.ATTEMPT_LIMITS)
-    send(path)
-    with open_broker(path) as broker:
-        assert broker.queue("q", max_attempts=2).get(timeout=0).max_attempts == 4
 
 
 declared = declare_in_worker()

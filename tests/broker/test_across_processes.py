@@ -71,8 +71,8 @@ def start(tmp_path):
     (tmp_path / "application.py").write_text(APPLICATION)
     with ExitStack() as stack:
 
-        def start(env=None, location="q.db", **options):
-            env = env or {**os.environ, "PYTHONPATH": PYTHONPATH}
+        def start(location="q.db", **options):
+            env = {**os.environ, "PYTHONPATH": PYTHONPATH}
             process = Application(
                 [sys.executable, "-c", "import application; application.main()"],
                 cwd=tmp_path,
@@ -165,19 +165,3 @@ def test_cached_handle_does_not_reach_another_queue(start):
     assert client("put('c')") is None
     stored = client("{each.name: each.stored for each in broker.stats().queues}")
     assert stored == {"other": 0, "work": 1}
-
-
-def test_limits_apply_to_a_client_of_release_0_1_0(start, starts, released_env):
-    start(rate="1/h")
-    old = start(released_env)
-    old("put('b c')")
-    starts(1)
-    assert old("queue.get(timeout=0)").startswith("Empty")
-
-
-def test_host_of_release_0_1_0(start, released_env):
-    start(released_env)
-    client = start()
-    for call in ("queue.join()", "asyncio.run(queue.ajoin())", "queue.delete()"):
-        assert client(call).startswith("UnsupportedOption: the host does not support")
-    assert client("queue.consumer(rate='1/s')(handle)").startswith("UnsupportedOption")

@@ -20,7 +20,7 @@ from tests.broker.support import die
 
 
 def opened(path: Path | str, **more) -> Engine:
-    return open_engine(path, durability="normal", upkeep=False, **more)
+    return open_engine(path, durability="normal", maintenance=False, **more)
 
 
 def lock_file(path: Path) -> Path:
@@ -62,7 +62,7 @@ def test_a_file_has_one_host(path: Path) -> None:
 
 @pytest.mark.parametrize(("durability", "level"), [("full", 2), ("normal", 1)])
 def test_the_durability_is_that_of_the_store(path: Path, durability, level: int) -> None:
-    with open_engine(path, durability=durability, upkeep=False) as engine:
+    with open_engine(path, durability=durability, maintenance=False) as engine:
         assert isinstance(engine.store, SqliteStore)
         assert engine.store.connection.execute("PRAGMA synchronous").fetchone() == (level,)
 
@@ -214,10 +214,9 @@ def test_failed_import_of_the_verifier_releases_the_file(path: Path, monkeypatch
         assert engine.store.epoch == 3
 
 
-@pytest.mark.parametrize("option", ["maintenance", "upkeep"])
 @pytest.mark.parametrize("enabled", [False, True])
-def test_maintenance_option_and_its_alias(monkeypatch, option, enabled):
+def test_maintenance_option(monkeypatch, enabled):
     started = []
     monkeypatch.setattr("embedq.broker.maintenance.Maintenance.start", lambda _: started.append(1))
-    open_engine(":memory:", **{option: enabled}).close()
+    open_engine(":memory:", maintenance=enabled).close()
     assert bool(started) is enabled

@@ -291,3 +291,14 @@ def test_maintenance_thread_retries_before_the_lease_expires(
     commit_together(engine, ExclusiveOpsTask([]))
     engine.maintenance.start()
     assert [each.attempt for each in engine.wait_claim(group, 1, TIMEOUT_S)] == [1]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_release_recalls_prefetched_messages(
+    engine: Engine, queue: QueueState, group: GroupState, count: int
+) -> None:
+    engine.put_many(queue, [b"body"] * count)
+    leases = engine.claim(group, count)
+    before = engine.recalls.row(queue.id)[0]
+    engine.release(leases)
+    assert engine.recalls.row(queue.id)[0] == before + 1

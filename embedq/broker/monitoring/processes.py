@@ -37,12 +37,12 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One consumer. `pool` is "thread", "async" or "process"; `pids` are its worker processes.
 
     `jobs` names the jobs whose default queue this is. It is None for a consumer that runs no
-    jobs, and in release 0.2.0. `calls` has the seq and pid of up to `LISTED_MAX` running jobs.
-    It reveals those that continue after their cancellation.
+    jobs. `calls` has the seq and pid of up to `LISTED_MAX` running jobs. It reveals those that
+    continue after their cancellation.
 
     `stuck_calls` has up to `LISTED_MAX` of the `stuck` calls. `failed_workers` counts the worker
     processes whose latest start has failed, and `start_error` is the redacted error of one of
-    them. Releases up to 0.4.0 neither report nor relay these three fields.
+    them.
     """
 
     name: str
@@ -69,7 +69,7 @@ class ListenerInfo(msgspec.Struct, frozen=True, kw_only=True):
     refused: int
     bytes_in: int
     bytes_out: int
-    #: Releases up to 0.6.0 report neither field. `refused` includes the failed logins.
+    #: `refused` includes these.
     failed_logins: int = 0
     closed: dict[str, int] = {}
 
@@ -102,9 +102,9 @@ class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
     started_ms: int
     consumers: tuple[ConsumerInfo, ...] = ()
     listeners: tuple[ListenerInfo, ...] = ()
-    #: The session of a client. It is 0 in the host, and in releases up to 0.3.0.
+    #: The session of a client. It is 0 in the host.
     session: int = 0
-    #: How the process reaches the host. Releases up to 0.4.0 neither report nor relay it.
+    #: How the process reaches the host.
     route: str = ""
     #: The process has consumers and can become the host of a PostgreSQL store.
     wants_lock: bool = False
@@ -130,10 +130,6 @@ class ClientSession(Protocol):
     @property
     def is_connected(self) -> bool:
         """Whether the client's connection is open."""
-
-    @property
-    def has_legacy_cipher(self) -> bool:
-        """Whether it is connected through PostgreSQL with the encryption of 0.5.0."""
 
 
 class ProcessRegistry:
@@ -174,8 +170,8 @@ class ProcessRegistry:
             self._expire()
             reports = [info for _, info in self._reports.values()]
         connected = [each for each in self.client_sessions() if each.is_connected]
-        sessions, pids = {each.id for each in connected}, {each.pid for each in connected}
-        clients = [r for r in reports if (r.session in sessions if r.session else r.pid in pids)]
+        sessions = {each.id for each in connected}
+        clients = [report for report in reports if report.session in sessions]
         for each in connected:
             if each.is_unresponsive:
                 last = next((r for r in clients if r.session == each.id), None)

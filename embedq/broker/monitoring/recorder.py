@@ -77,7 +77,7 @@ class HistoryRecorder:
                 name = ack.result[0]
                 activity = _activity_of(jobs, queue, name)
             run_us = ack.run_us
-            if run_us is None:  # a worker of release 0.2.0
+            if run_us is None:  # the duration was not measured
                 run_us = max(0, now - ack.result[2]) * 1000
             activity.succeeded += 1
             activity.total_us += run_us

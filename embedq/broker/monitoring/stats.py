@@ -20,8 +20,6 @@ from embedq.storage.read.history import is_failing
 from embedq.storage.read.overdue import Cursor, earliest_due
 from embedq.support.serializable import Serializable
 
-#: A host of an earlier release omits `overdue_s`, which then has the value of `oldest_s`.
-_NOT_REPORTED: Final = -1.0
 #: Skipping a shorter run of leased messages does not pay for the additional statement.
 _RUN_STEP: Final = 32
 
@@ -56,13 +54,9 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     waiters: int
     oldest_s: float | None
     suspended: int = 0
-    overdue_s: float | None = _NOT_REPORTED
+    overdue_s: float | None
     consecutive_failures: int = 0
     failing: bool = False
-
-    def __post_init__(self) -> None:
-        if self.overdue_s == _NOT_REPORTED:
-            force_setattr(self, "overdue_s", self.oldest_s)
 
 
 class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -92,12 +86,10 @@ class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     oldest_s: float | None
     groups: tuple[GroupStats, ...]
     events: dict[str, int]
-    overdue_s: float | None = _NOT_REPORTED
+    overdue_s: float | None
 
     def __post_init__(self) -> None:
-        if self.overdue_s == _NOT_REPORTED:
-            force_setattr(self, "overdue_s", self.oldest_s)
-        if self.name in SETTINGS_QUEUES:  # also corrects the figures of an earlier host
+        if self.name in SETTINGS_QUEUES:
             for name, value in (("length", 0), ("oldest_s", None), ("overdue_s", None)):
                 force_setattr(self, name, value)
 

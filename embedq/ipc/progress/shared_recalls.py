@@ -33,7 +33,7 @@ def create_recalls(folder: Path, epoch: int) -> Recalls:
 
 
 def open_recalls(folder: Path, epoch: int) -> Recalls | None:
-    """Map the counters of a host, or return None if it has none, as in version 0.1.0."""
+    """Map the counters of a host, or return None if its file cannot be mapped."""
     try:
         with os.fdopen(open_descriptor(folder / f"{epoch}{_SUFFIX}", _FLAGS), "r+b") as file:
             return Recalls(mmap.mmap(file.fileno(), TABLE_BYTES))
