@@ -7,7 +7,6 @@ import a module that a message names.
 from __future__ import annotations
 
 import builtins
-import logging
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -21,7 +20,6 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
-from embedq.broker.features import Feature
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
@@ -37,8 +35,6 @@ from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 from embedq.workers.outcomes import PermanentFailure
 from embedq.workers.signature import inspect_signature
-
-_log = logging.getLogger("embedq.jobs")
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (
     settings.configured and "django_tasks" in settings.INSTALLED_APPS
@@ -164,7 +160,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
     def _job_function(self, task: Any) -> Callable[..., object]:  # noqa: ANN401
         def run(*args: object, **kwargs: object) -> object:
             result = self.get_result(current_job().id or "", use_outbox_id=True)
-            _apply_at_most_once(task, is_declared=self._at_most_once)
+            _apply_at_most_once(is_declared=self._at_most_once)
             _signals.task_started.send(type(self), task_result=result)
             context = [_base.TaskContext(task_result=result)] if task.takes_context else []
             try:
@@ -275,22 +271,13 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         return result
 
 
-def _apply_at_most_once(task: Any, *, is_declared: bool) -> None:  # noqa: ANN401
+def _apply_at_most_once(*, is_declared: bool) -> None:
     """Commit the start marker if the call needs one, although its job lacks the option."""
     delivery = current_job()._delivery  # noqa: SLF001
     if delivery is None or delivery.lease.has_start_marker:
         return
-    if not is_declared and _AT_MOST_ONCE_HEADER not in delivery.headers:
-        return
-    if delivery.backend.supports(Feature.AT_MOST_ONCE):
+    if is_declared or _AT_MOST_ONCE_HEADER in delivery.headers:
         record_start(delivery)
-    else:
-        _log.warning(
-            "task %s (%s) can be repeated, because the host does not support at_most_once; "
-            "upgrade the host to embedq 0.8.0 or later",
-            task.module_path,
-            delivery.id,
-        )
 
 
 def _check_size(value: object) -> None:

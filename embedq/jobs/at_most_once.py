@@ -8,17 +8,12 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Final
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import NOT_REPEATED
-from embedq.decisions import Retry
-from embedq.errors import EmbedqError, StaleLease, UnsupportedOption
+from embedq.errors import EmbedqError, StaleLease
 from embedq.jobs.attempt import write_fenced
 from embedq.workers.outcomes import PermanentFailure
-
-#: The delay of a call after a failover to an older host, which gives a deploy time to finish.
-_OLDER_HOST_DELAY_S: Final = 60.0
 
 
 def record_start(delivery: Delivery[bytes]) -> None:
@@ -59,11 +54,7 @@ def _is_stopped(delivery: Delivery[bytes]) -> bool:
 
 
 def _save_marker(delivery: Delivery[bytes], run_id: int) -> None:
-    try:
-        may_start = write_fenced(delivery, delivery.backend.admin.job_record_start, run_id)
-    except UnsupportedOption as error:
-        raise Retry(_OLDER_HOST_DELAY_S) from error
-    if not may_start:
+    if not write_fenced(delivery, delivery.backend.admin.job_record_start, run_id):
         raise PermanentFailure(f"{NOT_REPEATED}; an earlier run has already started")
     if _is_stopped(delivery):
         raise StaleLease(f"the attempt of job {delivery.id} ended before its function started")

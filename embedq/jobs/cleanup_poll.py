@@ -38,7 +38,7 @@ class CleanupPoll:
         return self._is_requested
 
     def _ask(self) -> None:
-        with suppress(EmbedqError):  # the host is unavailable, or older than 0.5.0
+        with suppress(EmbedqError):  # the host is unavailable
             admin, seq = self._delivery.backend.admin, self._delivery.seq
             if admin.job_ended_waits(seq, []).is_cleanup_requested:
                 stored = admin.job_journal(seq)

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
-from embedq.broker.features import Feature
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, StaleLease, invalid_value, short_repr
@@ -173,7 +172,7 @@ class JobContext:
         delivery = self._delivery
         if self._id is None and delivery is not None:
             backend, seq = delivery.backend, delivery.seq
-            if REDRIVEN_FROM in delivery.headers and backend.supports(Feature.JOURNAL):
+            if REDRIVEN_FROM in delivery.headers:
                 seq = call_store(delivery, backend.admin.job_first_seq, seq)
             self._id = (delivery.lease.ids or backend.ids).encode(seq)
         return self._id
@@ -425,8 +424,7 @@ def report_wait(ids: MessageIds, seq: int, *, is_poll: bool) -> None:
             return
     # The attempt may have ended, or its connection may be closed or belong to the parent process.
     with suppress(EmbedqError):
-        if running.backend.supports(Feature.RESULT_WAITS):
-            write_fenced(running, running.backend.admin.job_report_wait, seq)
+        write_fenced(running, running.backend.admin.job_report_wait, seq)
 
 
 def _step_context() -> JobContext:

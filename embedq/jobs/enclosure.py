@@ -10,7 +10,6 @@ import msgspec
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
-from embedq.broker.features import Feature
 from embedq.broker.store_waits import StoreWaits
 from embedq.errors import StaleLease
 from embedq.jobs.context import CURRENT_JOB, ENCLOSING_JOB, HookContext, Redactor
@@ -99,7 +98,7 @@ class Enclosure:
     def _enter(self, delivery: Delivery[Any]) -> RunLog | None:
         CURRENT_JOB.set(None)  # in the sandbox, a job that waits for a result runs other jobs
         ENCLOSING_JOB.set(HookContext(delivery, self._job, self._redactor))
-        if self._level is None or not delivery.backend.supports(Feature.JOB_LOGS):
+        if self._level is None:
             return None
         log = RunLog(delivery, self._level, self._redactor, self._sender.watch)
         OPEN_LOGS[delivery] = log

@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.broker.limits.options import JOB_HEADER
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.jobs.job import AnyJob
@@ -118,10 +117,7 @@ class FailureHandlers:
             backend.admin.job_save_failure_handlers(declared, None)
         if host != self._host:
             self._remove_after = backend.monotonic() + _RENEWAL_GRACE_S
-        if is_worker and not backend.supports(Feature.LIVE_FAILURE_HANDLERS):
-            if declared:  # a host of 0.5.0 lets any starting worker remove them
-                backend.admin.job_save_failure_handlers(declared, [])
-        elif is_worker and (new or self._dropped or (declared and host != self._host)):
+        if is_worker and (new or self._dropped or (declared and host != self._host)):
             due = self._dropped if backend.monotonic() >= self._remove_after else []
             kept = backend.admin.job_renew_failure_handlers(declared, due)
             self._dropped = [each for each in self._dropped if each in kept]
@@ -131,12 +127,11 @@ class FailureHandlers:
         """Overwrite the stored handlers, and remove those that the imported code has dropped."""
         declared, host = self._declared(), (backend, backend.handshakes)
         modules = {module_name(job.function) for job in list(self._jobs.values())}
-        # Without handlers, a worker also starts with an older host or a full disk.
+        # Without handlers, a worker also starts with a full disk.
         with suppress(*() if declared else (EmbedqError,)):
             backend.admin.job_save_failure_handlers(declared, sorted(modules))
-            if backend.supports(Feature.LIVE_FAILURE_HANDLERS):
-                kept = backend.admin.job_renew_failure_handlers(declared, [])
-                self._dropped = [x for x in kept if x.module in modules and x not in declared]
+            kept = backend.admin.job_renew_failure_handlers(declared, [])
+            self._dropped = [x for x in kept if x.module in modules and x not in declared]
         self._stored, self._host = declared, host
 
     def _declared(self) -> list[FailureHandler]:

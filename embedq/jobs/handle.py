@@ -21,7 +21,6 @@ from embedq.errors import (
     InvalidPayload,
     JobNotFound,
     UnknownMessage,
-    UnsupportedOption,
     UsageError,
     short_repr,
 )
@@ -123,9 +122,6 @@ class JobHandle(Serializable, Generic[R]):
         """Return the records that the job has logged so far, oldest first.
 
         The list is empty unless the worker's broker or the job has the option `job_logs`.
-
-        Raises:
-            UnsupportedOption: The host runs an older version of embedq.
         """
         return log_records(self._broker.holder.view.job_logs(self._record().seq))
 
@@ -229,9 +225,6 @@ class JobHandle(Serializable, Generic[R]):
 
         Returns:
             Whether the job is now cancelled, or with `cleanup`, has been asked to stop.
-
-        Raises:
-            UnsupportedOption: `cleanup` is set, and the host runs an older version of embedq.
         """
         if force and cleanup:
             raise InvalidOption(
@@ -243,13 +236,8 @@ class JobHandle(Serializable, Generic[R]):
         if outboxes := self._possible_outboxes():
             outboxes.cancel(self.id)
         seq = job_seq(backend.ids, self.id, backend.admin.outbox_job)
-        if cleanup:
-            accepted = backend.admin.job_cancel_with_cleanup(seq)
-            if accepted is None:
-                existing(None, self.id)
-            return bool(accepted)
-        record = backend.admin.job_cancel(seq, force=force)
-        return existing(record, self.id).state == "cancelled"
+        record = existing(backend.admin.job_cancel(seq, force=force, cleanup=cleanup), self.id)
+        return record.accepts_cleanup if cleanup else record.state == "cancelled"
 
     def run_now(self) -> bool:
         """End the wait of a delayed or retrying job, or the backoffs of a suspended job's steps.
@@ -260,9 +248,6 @@ class JobHandle(Serializable, Generic[R]):
 
         Returns:
             Whether the job was in such a wait. Any other job is not changed.
-
-        Raises:
-            UnsupportedOption: The host runs an older version of embedq.
         """
         backend = self._broker.backend
         if backend.admin.job_run_now([self._stored_seq()]):
@@ -291,15 +276,13 @@ class JobHandle(Serializable, Generic[R]):
         Raises:
             InvalidPayload: The value cannot be encoded.
             LimitExceeded: The encoded value exceeds `signal_bytes`.
-            UnsupportedOption: The host runs an older version of embedq.
         """
         backend = self._broker.backend
         data = UNTYPED.encode(value, f"signal {short_repr(name)}", exact=False)
         suspension.check_signal(name, data, backend.limits)
-        if dedup_key is None:
-            return existing(backend.admin.job_signal(self._stored_seq(), name, data), self.id)
-        check_key(dedup_key, "dedup_key")
-        outcome = backend.admin.job_signal_once(self._stored_seq(), name, data, dedup_key)
+        if dedup_key is not None:
+            check_key(dedup_key, "dedup_key")
+        outcome = backend.admin.job_signal(self._stored_seq(), name, data, dedup_key)
         return existing(outcome, self.id).is_received
 
     asignal = async_variant(signal)
@@ -486,9 +469,8 @@ def job_seq(
 ) -> int:
     """Return the seq for a job id, or raise JobNotFound. `outbox_job` resolves an outbox id."""
     if outbox_job is not None and is_outbox_id(id):
-        with suppress(UnsupportedOption):  # an older host has never relayed a call
-            if (seq := outbox_job(id)) is not None:
-                return seq
+        if (seq := outbox_job(id)) is not None:
+            return seq
         raise JobNotFound(
             f"job {id} does not exist: its transaction is still open or was rolled back, its "
             "result has expired, or it waits in an outbox that this process does not declare",

@@ -36,7 +36,7 @@ class LimitKeyService(ServiceFactory):
             try:
                 self.compute(backend)
                 backend.admin.limit_keys_wait(self._queue, JOB_GROUP, _WAIT_S)
-            except EmbedqError:  # The consumer reports failures, and an older host needs no keys.
+            except EmbedqError:  # The consumer reports failures.
                 thread.sleep(_RETRY_S)
 
     def compute(self, backend: Backend) -> bool:

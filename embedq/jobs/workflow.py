@@ -8,7 +8,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Generic, Literal, NamedTuple, NoReturn, TypeVar, cast, overload
 
-from embedq.broker.features import Feature
 from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import (
@@ -159,7 +158,6 @@ def first(
         JobFailed: The first child to end has failed, expired or was removed.
         JobCancelled: That child was cancelled, or this job was cancelled with cleanup.
         TimeoutError: Nothing had happened after `timeout`.
-        UnsupportedOption: The host runs an older version of embedq.
         UsageError: No job is running, or the job has already used this name or received one of
             the signals.
     """
@@ -174,7 +172,6 @@ def _first(
     calls: Iterable[JobCall[Any]],
     timeout: Duration | None,
 ) -> _Wait[tuple[str | int, Any]]:
-    waits.delivery.backend.require(Feature.TURNS)
     names = _checked_signals(signals)
     found = checked_calls(waits, name, calls, "first")
     if not (names or found):
@@ -281,16 +278,14 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
     waits = None if context is None else context.used_waits
     if waits is None or not waits.replay_sleep(name):
         waits = _current_waits("sleep")
-        _enter(waits, _Wait(_sleep_request(waits, name, duration, until), _sleep_outcome))
+        _enter(waits, _Wait(_sleep_request(name, duration, until), _sleep_outcome))
 
 
 def _sleep_outcome(_wait: WaitRecord) -> None:
     """Return nothing, because a sleep has no result."""
 
 
-def _sleep_request(
-    waits: Waits, name: str, duration: Duration | None, until: datetime | None
-) -> WaitRequest:
+def _sleep_request(name: str, duration: Duration | None, until: datetime | None) -> WaitRequest:
     if isinstance(cast("object", duration), datetime):
         raise InvalidOption(
             "sleep expects a duration, got a datetime",
@@ -312,9 +307,7 @@ def _sleep_request(
             hint="for example, datetime(2030, 1, 1, tzinfo=UTC)",
             argument="until",
         )
-    deadline = max(0, to_ms(until.timestamp()))
-    remaining = max(0, deadline - waits.delivery.backend.now_ms())  # for a host of release 0.3.0
-    return WaitRequest(name, "sleep", remaining, until=deadline)
+    return WaitRequest(name, "sleep", until=max(0, to_ms(until.timestamp())))
 
 
 def continue_as(call: JobCall[Any]) -> NoReturn:
@@ -327,7 +320,6 @@ def continue_as(call: JobCall[Any]) -> NoReturn:
 
     Raises:
         JobCancelled: The job was cancelled with cleanup.
-        UnsupportedOption: The host runs an older version of embedq.
         UsageError: No job is running, or `call` is not a plain call of the running job.
     """
     waits = _current_waits("continue_as")
@@ -336,7 +328,6 @@ def continue_as(call: JobCall[Any]) -> NoReturn:
 
 def _continue_as(waits: Waits, call: JobCall[Any]) -> NoReturn:
     waits.check_active()
-    waits.delivery.backend.require(Feature.JOURNAL)
     try:
         ending = continuation(waits.delivery, current_job().job, call)
     except UsageError as error:
@@ -403,7 +394,7 @@ async def asleep(
     """Async variant of `sleep`."""
     waits = _current_waits("sleep")
     if not (current_job().is_main_task() and waits.replay_sleep(name)):
-        await _aenter(_Wait(_sleep_request(waits, name, duration, until), _sleep_outcome))
+        await _aenter(_Wait(_sleep_request(name, duration, until), _sleep_outcome))
 
 
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:

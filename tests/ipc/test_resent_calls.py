@@ -34,8 +34,8 @@ READS = {
     "group_stats", "info", "job_backlog", "job_blockers", "job_child_results", "job_ended_waits",
     "job_first_seq", "job_get", "job_history", "job_journal", "job_list", "job_logs", "job_queues",
     "job_reopenable", "job_scan", "job_signatures", "job_stats", "job_step_error",
-    "job_step_result", "job_steps", "job_timeline", "job_totals", "job_wait", "leased",
-    "legacy_cipher_clients", "limit_keys_wait", "limits", "message_page", "messages",
+    "job_step_result", "job_timeline", "job_totals", "job_wait", "leased",
+    "limit_keys_wait", "limits", "message_page", "messages",
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
@@ -43,13 +43,12 @@ READS = {
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
-    "bound_attempts", "limit_keys_exchange", "report_metrics", "report_process",
-    "schedule_withdraw", "set_job_attempts", "job_renew_failure_handlers", "exchange_subscribers",
+    "limit_keys_exchange", "report_metrics", "report_process",
+    "schedule_withdraw", "job_renew_failure_handlers", "exchange_subscribers",
     "set_attempt_limits", "job_report_waiting",
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",
-    "purge_dead_until", "redrive_until",
 }
 # fmt: on
 
@@ -151,7 +150,6 @@ RECORDED = {
     ),
     "job_run_now": (lambda r: [[r.delayed_job()]], fail_for_an_hour),
     "job_signal": (lambda r: [r.put(queue="jobs"), "go", b"1"], continue_job),
-    "job_signal_once": (lambda r: [r.put(queue="jobs"), "go", b"1", "key"], continue_job),
     "pause": (lambda _: ["orders", True], lambda r, _: r.admin.pause("orders", paused=False)),
     "redaction_add": (lambda _: [[RULE]], lambda r, _: r.admin.redaction_clear()),
     "redaction_clear": (lambda _: [], lambda r, _: r.admin.redaction_add([RULE])),
@@ -265,8 +263,7 @@ def test_every_method_is_classified_once():
     assert set(RECORDED) == RECORDED_METHODS
 
 
-def check_recorded(resender, method):
-    prepare, reverse = RECORDED[method]
+def check_recorded(resender, method, prepare, reverse):
     arguments = prepare(resender)
     call = frame(resender, method, arguments)
     first = resender.send(call)
@@ -282,7 +279,12 @@ def check_recorded(resender, method):
 
 @pytest.mark.parametrize("method", RECORDED)
 def test_resent_call_does_not_undo_a_later_change(resender, method):
-    check_recorded(resender, method)
+    check_recorded(resender, method, *RECORDED[method])
+
+
+def test_resent_signal_with_a_key_does_not_undo_a_later_change(resender):
+    prepare, reverse = RECORDED["job_signal"]
+    check_recorded(resender, "job_signal", lambda r: [*prepare(r), "key"], reverse)
 
 
 @pytest.mark.slow
@@ -292,7 +294,7 @@ def test_resent_call_does_not_undo_a_later_change(resender, method):
 )
 def test_postgres_records_the_result_in_the_same_commit(postgres_url, method):
     with closing(Hosts(postgres_url)) as hosts:
-        check_recorded(Resender(hosts), method)
+        check_recorded(Resender(hosts), method, *RECORDED[method])
 
 
 @pytest.mark.parametrize("method", REPEATABLE)

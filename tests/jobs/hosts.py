@@ -1,4 +1,4 @@
-"""Host processes of the current code or of a release, for the job tests."""
+"""Host and worker processes for the job tests."""
 
 import subprocess
 import sys
@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from tests import processes
 
-RELEASED = """
+WORKER = """
 import threading, embedq
 broker = embedq.Broker("q.db")
 job = broker.job(lambda: threading.Event().wait(), name="hold", concurrency=1)
@@ -19,7 +19,7 @@ input()
 
 
 @contextmanager
-def host(path, env=None):
+def host(path):
     """Run a host that puts one plain message and has no consumers."""
     program = (
         "import embedq, sys\n"
@@ -30,16 +30,17 @@ def host(path, env=None):
     )
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     command = [sys.executable, "-c", program, path]
-    with subprocess.Popen(command, env=env, cwd=path.parent, **pipes) as process:
+    with subprocess.Popen(command, cwd=path.parent, **pipes) as process:
         processes.lines_until(process, "ready")
         yield process
 
 
 @contextmanager
-def released(path, env):
+def worker_process(path):
+    """Run a worker that is busy with the job "hold" until it is killed."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    command = [sys.executable, "-c", RELEASED]
-    with subprocess.Popen(command, cwd=path.parent, env=env, **pipes) as process:
+    command = [sys.executable, "-c", WORKER]
+    with subprocess.Popen(command, cwd=path.parent, **pipes) as process:
         try:
             processes.lines_until(process, "ready")
             yield process

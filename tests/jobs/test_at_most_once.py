@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 import embedq
-from embedq import Broker, InvalidOption, Retry, RetryPolicy, StaleLease, UnsupportedOption
+from embedq import Broker, InvalidOption, Retry, RetryPolicy, StaleLease
 from embedq.broker.acks import ReleaseTask
 from embedq.broker.dispositions import NOT_REPEATED
 from embedq.broker.jobs.suspension import Opening, WaitRequest
@@ -463,22 +463,6 @@ def test_call_continues_and_suspends_after_a_failover(job_folder):
             wait_until(started_pids)
         has_failed_over.set()
         assert handle.result(processes.TIMEOUT_S) == 7
-
-
-@pytest.mark.slow
-def test_worker_refuses_the_job_with_an_older_host(job_folder, release_envs):
-    broker, job = deploy.deploy(declare, "thread", role="client")
-    with ExitStack() as stack:
-        with running(HOST, os.environ):
-            stack.enter_context(broker)
-        with running(HOST, release_envs["0.7.0"]), stack:
-            handle = job.enqueue()
-            error = wait_until(lambda: handle.status().error)
-            assert error.type.endswith("UnsupportedOption")
-            assert not handle.status().finished
-            with pytest.raises(UnsupportedOption):
-                deploy.load()[0].start()
-    assert started_pids() == []
 
 
 WORKER = deploy.declare_in_worker()

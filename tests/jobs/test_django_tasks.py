@@ -1,11 +1,7 @@
 """The django.tasks backend in a real project: Django 6 if installed, or else the backport."""
 
-import subprocess
-import sys
-
 import pytest
 
-from tests import processes
 from tests.jobs.django_project import run_project
 
 PROGRAM = """
@@ -355,34 +351,3 @@ assert [(each.status, each.attempts) for each in results] == [("FAILED", 1), ("S
 @pytest.mark.slow
 def test_at_most_once_of_the_enqueuing_backend_reaches_another_process(tmp_path):
     run_project(tmp_path, KILLED_WORKER, {"pool": "process", "concurrency": 1})
-
-
-OLDER_HOST = """
-import django, unittest
-django.setup()
-from embedq.contrib.django import broker
-from shop import tasks
-
-backend = %r
-for each in vars(tasks).values():
-    if isinstance(each, type(tasks.echo)):
-        each.using(backend=backend)  # A worker does not start if any job has the option.
-result = tasks.echo.using(backend=backend).enqueue(7)
-with unittest.TestCase().assertLogs("embedq.jobs", "WARNING") as logs, broker:
-    assert broker.get_job(result.id).result(120) == 7
-assert sum("at_most_once" in line for line in logs.output) == 1
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("is_declared", "backend"), [(False, "once"), (True, "plain")])
-def test_other_backend_warns_with_an_older_host(tmp_path, release_envs, is_declared, backend):
-    code = "import embedq; embedq.Broker('q.db').start(); print('ready', flush=True); input()"
-    command, env = [sys.executable, "-c", code], release_envs["0.7.0"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, cwd=tmp_path, env=env, **pipes) as host:
-        try:
-            processes.lines_until(host, "ready")
-            run_project(tmp_path, OLDER_HOST % backend, {"at_most_once": is_declared})
-        finally:
-            processes.kill(host)

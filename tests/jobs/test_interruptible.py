@@ -5,7 +5,6 @@ import ctypes
 import json
 import os
 import signal
-import subprocess
 import sys
 import threading
 from contextlib import ExitStack, suppress
@@ -16,7 +15,6 @@ import embedq
 from embedq import Broker, JobCancelled, JobFailed, RetryPolicy, current_job
 from embedq.workers import thread_pool, timeout_monitor
 from embedq.workers.cancellation_watch import CancellationWatch
-from tests import processes
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -230,25 +228,6 @@ def test_cancellation_with_cleanup_does_not_interrupt(start, checks):
     wait_until(lambda: handle.status().state == "cancelled")
     assert has("undone")
     assert not events
-
-
-@pytest.mark.parametrize("version", ["0.7.0", "0.2.0"])
-def test_released_host(release_envs, job_folder, start, version):
-    code = "import embedq\nwith embedq.Broker('q.db'): print('ready', flush=True); input()"
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    command, env = [sys.executable, "-c", code], release_envs[version]
-    with subprocess.Popen(command, cwd=job_folder, env=env, **pipes) as host:
-        try:
-            processes.lines_until(host, "ready")
-            broker, job, _ = start("tasks", interruptible=True)
-            first, second = job.enqueue("block"), job.using(timeout=0.05).enqueue("other")
-            wait_for_mark("block")
-            first.cancel(force=True)
-            with pytest.raises(JobFailed, match=r"0\.05 seconds"):
-                second.result(TIMEOUT_S)
-            broker.stop()
-        finally:
-            processes.kill(host)
 
 
 @pytest.mark.parametrize("pool", POOLS)

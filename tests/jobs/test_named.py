@@ -20,7 +20,6 @@ from embedq import Broker, InvalidOption, InvalidPayload, QueueNotFound, RetryPo
 from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.job import EnqueueOptions
 from embedq.testing import Sandbox
-from tests import processes
 from tests.app.postgres_cluster import client_location
 from tests.processes import TIMEOUT_S
 from tests.routes import every_store_and_route
@@ -279,25 +278,18 @@ def test_eager_sandbox_runs_the_call(sandbox, worker, named, enqueue):
     assert enqueue(named, "cat").status().state == "succeeded"
 
 
-RELEASED_WORKER = """
+RELEASED_PRODUCER = """
 from embedq import Broker
 broker = Broker("q.db")
-broker.job(lambda image: [image], name="vision.classify", queue="gpu")
-broker.start()
-print("ready", flush=True)
-input()
+broker.job(lambda image: [image], name="vision.classify", queue="gpu").enqueue("dog")
+broker.stop()
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.8.0", "0.6.0", "0.3.0"])
-def test_released_host_runs_the_call(release_envs, path, version):
-    command = [sys.executable, "-c", RELEASED_WORKER]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, cwd=path.parent, env=release_envs[version], **pipes) as host:
-        try:
-            processes.lines_until(host, "ready")
-            with Broker(path) as broker:
-                assert broker.jobs.named(NAME).enqueue("cat").result(TIMEOUT_S) == ["cat"]
-        finally:
-            processes.kill(host)
+def test_queue_is_found_in_stored_data_of_an_earlier_release(release_envs, path, version):
+    command, env = [sys.executable, "-c", RELEASED_PRODUCER], release_envs[version]
+    subprocess.run(command, cwd=path.parent, env=env, timeout=TIMEOUT_S, check=True)
+    with Broker(path) as broker:
+        assert broker.jobs.named(NAME).enqueue("cat").status().queue == "gpu"

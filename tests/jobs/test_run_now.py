@@ -9,10 +9,9 @@ import threading
 
 import pytest
 
-from embedq import Broker, Delivery, InvalidOption, JobNotFound, UnsupportedOption
+from embedq import Broker, Delivery, InvalidOption, JobNotFound
 from embedq.testing import Sandbox
 from tests.jobs.backoffs import DAILY
-from tests.jobs.hosts import host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -204,16 +203,6 @@ def test_run_now_survives_a_kill(path):
     with Broker(path) as broker:
         declare(broker, calls)
         wait_until(lambda: sorted(calls) == [1, 2])
-
-
-@pytest.mark.slow
-def test_host_of_an_earlier_release_lists_jobs_but_lacks_the_features(path, release_envs):
-    with host(path, release_envs["0.2.0"]), Broker(path, role="client") as client:
-        handle = declare(client, []).using(delay="1d").enqueue(1)
-        assert [job.id for job in client.jobs.list()] == [handle.id]
-        for call in (handle.run_now, client.jobs.counts, lambda: client.jobs.list(search="1")):
-            with pytest.raises(UnsupportedOption):
-                call()
 
 
 def test_actions_on_a_selection_skip_jobs_in_other_states(app, box):

@@ -8,7 +8,6 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker
-from embedq.access import older_schedules
 from tests import processes
 from tests.polling import wait_until
 
@@ -118,14 +117,13 @@ def test_withdrawal_keeps_a_change_made_at_run_time(brokers, clock, change):
 
 
 @pytest.fixture
-def start(release_envs, path):
+def start(path):
     with ExitStack() as stack:
 
-        def run(job, release=None):
+        def run(job):
             process = subprocess.Popen(
                 [sys.executable, "-c", PROGRAM, job],
                 cwd=path.parent,
-                env=release and release_envs[release],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -151,29 +149,19 @@ def wait_for_tick(broker, job):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("host", "stable", "withdrawn", "how"),
-    [
-        ("stable", None, None, "kill"),
-        ("stable", None, "0.3.0", "stop"),
-        ("stable", "0.3.0", None, "stop"),
-        ("observer", "0.3.0", None, "kill"),
-        ("observer", "0.3.0", "0.3.0", "stop"),
-        ("withdrawn", None, None, "kill"),
-        ("withdrawn", None, "0.3.0", "stop"),
-    ],
-)
-def test_ticks_return_to_the_stable_process(start, path, *, host, stable, withdrawn, how):
+@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.parametrize("host", ["stable", "observer", "withdrawn"])
+def test_ticks_return_to_the_stable_process(start, path, host, how):
     observer = Broker(path, role="host" if host == "observer" else "client")
     if host == "observer":
         observer.queue("other").stats()
     if host == "withdrawn":
-        process = start("withdrawn", withdrawn)
-    start("stable", stable)
+        process = start("withdrawn")
+    start("stable")
     if host == "withdrawn":  # its successor declares last, and stops first
-        end(start("withdrawn", withdrawn), how)
+        end(start("withdrawn"), how)
     else:
-        process = start("withdrawn", withdrawn)
+        process = start("withdrawn")
     try:
         if host != "withdrawn":
             wait_for_tick(observer, "withdrawn")
@@ -181,16 +169,3 @@ def test_ticks_return_to_the_stable_process(start, path, *, host, stable, withdr
         wait_for_tick(observer, "stable")
     finally:
         observer.stop()
-
-
-@pytest.mark.slow
-def test_client_of_a_released_host_restores_its_declaration(start, path, monkeypatch):
-    start("first", "0.3.0")
-    with declare(Broker(path), "stable", every=0.1) as stable:
-        withdrawn = start("withdrawn", "0.3.0")
-        wait_until(lambda: len(stable.backend.admin.processes()) == 3)
-        monkeypatch.setattr(older_schedules, "GRACE_S", 0)
-        for _ in range(4):
-            wait_for_tick(stable, "withdrawn")
-        end(withdrawn, "stop")
-        wait_for_tick(stable, "stable")

@@ -1,8 +1,10 @@
-"""The job tables in backups, checks and salvage, and next to processes of release 0.1.0."""
+"""The job tables in backups, checks and salvage, and in a file of release 0.1.0."""
 
 import asyncio
 import logging
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -11,7 +13,6 @@ from embedq import (
     Broker,
     InvalidPayload,
     RetryPolicy,
-    UnsupportedOption,
     current_job,
     gather,
     step,
@@ -24,7 +25,6 @@ from embedq.storage.read.limits import stored_usage
 from embedq.storage.salvage import salvage
 from embedq.storage.verify import Verifier
 from tests.jobs.hosts import host
-from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 
@@ -104,19 +104,14 @@ def test_damaged_result_is_reported_and_never_returned(path, tmp_path):
 
 
 @pytest.mark.slow
-def test_host_without_jobs_runs_stored_calls_and_its_file_is_upgraded(path, released_env):
-    with host(path, released_env), Broker(path, role="client") as client:
-        job = client.job(abs, name="abs")
-        receipt = client.queue("abs").put({"job": "abs", "args": [1]})
-        wait_until(lambda: client.queue("abs").stats().length == 0)
-        assert len(client.queue("abs").dead) == 0
-        for call in (lambda: job.enqueue(1), client.jobs.list, lambda: client.get_job(receipt.id)):
-            with pytest.raises(UnsupportedOption):
-                call()
+def test_file_of_a_release_without_jobs_is_upgraded(path, release_envs):
+    code = "import embedq, sys; embedq.Broker(sys.argv[1]).queue('earlier').put(1)"
+    command, env = [sys.executable, "-c", code, path], release_envs["0.1.0"]
+    subprocess.run(command, cwd=path.parent, env=env, timeout=TIMEOUT_S, check=True)
     ids = populate(path)
     with Broker(path) as broker:
         assert broker.get_job(ids[2]).result(0) == "value-2"
-        assert broker.queue("plain").stats().length == 1
+        assert [broker.queue(name).stats().length for name in ("earlier", "plain")] == [1, 1]
     assert check(path).findings == []
 
 

@@ -95,7 +95,7 @@ def test_step_is_stored_after_a_lock_that_outlasts_the_timeout(job_location, sto
 #: The requests of a running job, which are all refused once.
 METHODS = [
     *("job_journal", "job_start_step", "job_save_step", "job_save_step_errors"),
-    *("job_save_progress", "job_save_observations", "job_enter_wait", "job_suspend"),
+    *("job_save_progress", "job_save_observations", "job_enter_wait", "job_open_waits"),
     "job_child_results",
 ]
 

@@ -1,10 +1,9 @@
-"""Brokers for the workflow tests, and processes of earlier releases."""
+"""Brokers for the workflow tests."""
 
 import pytest
 
 from embedq import Broker
 from embedq.testing import Sandbox
-from tests.compat.released_processes import start  # noqa: F401
 from tests.jobs.conftest import job_folder, job_location  # noqa: F401
 
 

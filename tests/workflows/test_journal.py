@@ -722,7 +722,7 @@ def test_run_reads_its_journal_in_one_request(app, box, monkeypatch):
         handle.signal(f"signal-{n}")
     box.advance("1h")
     handle.signal("signal-2")
-    for method in ("job_step_result", "job_enter_wait", "job_child_results", "job_steps"):
+    for method in ("job_step_result", "job_enter_wait", "job_child_results"):
         monkeypatch.setattr(app.backend.admin, method, None)
     assert [each.outcome for each in box.run_until_idle()] == ["acked"]
 

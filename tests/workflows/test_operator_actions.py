@@ -1,6 +1,8 @@
 """Reopening and cancelling with cleanup, in a client, on the command line and on the dashboard."""
 
 import asyncio
+import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
@@ -11,7 +13,6 @@ from embedq import (
     InvalidOption,
     JobCancelled,
     Reject,
-    UnsupportedOption,
     gather,
     step,
     wait_for,
@@ -108,23 +109,9 @@ def test_client_and_command_repeat_a_finished_step(location, broker, run):
     assert (handle.result(TIMEOUT_S), sign.calls) == (1, 3)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("start", ["0.5.0"], indirect=True)
-def test_older_host_reopens_a_failure_but_no_finished_step(start, path):
-    start("old", "host")
-    with Broker(path) as other:
-        job = other.job(lambda: step("sign", int) or wait_for("ok", timeout=0), name="job")
-        handle = in_state(job.enqueue(), "failed")
-        with pytest.raises(UnsupportedOption):
-            other.jobs.redrive([handle.id], reopen=["sign"])
-        with pytest.raises(InvalidOption):
-            other.jobs.redrive([handle.id], reopen=["typo"])
-        assert other.jobs.redrive([handle.id], reopen=["ok"]) == [handle.id]
-
-
-OLDER_ORDER = """
-import contextlib
-outage, once = [1, 1, 0], embedq.RetryPolicy(max_attempts=1)
+ORDER = """
+import contextlib, embedq
+once = embedq.RetryPolicy(max_attempts=1)
 check = broker.job(lambda: 1 / outage[-1], name="check", retry=once)
 
 @broker.job(name="order", retry=once)
@@ -135,48 +122,25 @@ def order():
     embedq.step("mail", lambda: 1 / outage.pop())
     return link
 """
+FAIL_ORDER = f"""
+import embedq
+broker, outage = embedq.Broker("q.db"), [1, 1, 0]
+{ORDER}
+order.enqueue()
+broker.run(burst=True)
+"""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", ["0.5.0"], indirect=True)
-def test_older_worker_keeps_a_handled_failure_and_repeats_a_step(start, path):
-    with Broker(path, role="host") as host:
-        old = start("old", "client")
-        old(f"exec({OLDER_ORDER!r}), broker.start()")
-        handle = in_state(host.get_job(old("order.enqueue().id")), "failed")
-        (child,) = host.jobs.list(parent=handle.id)
-        assert old(f"broker.jobs.redrive([{child.id!r}])") == [child.id]
-        host.jobs.redrive([handle.id], reopen=["sign"])
-        assert handle.result(TIMEOUT_S) == 2
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("start", ["0.4.0", "0.3.0"], indirect=True)
-def test_older_host_redrives_but_refuses_to_reopen(start, path):
-    start("old", "host")
-    with Broker(path) as other:
-        waiting = other.job(lambda: wait_for("never"), name="waiting").enqueue()
-        assert [each.name for each in in_state(waiting, "suspended").status().waits] == ["never"]
-        handle = other.job(lambda: wait_for("ok", timeout=0), name="job").enqueue()
-        before = in_state(handle, "failed").status()
-        with pytest.raises(UnsupportedOption):
-            other.jobs.redrive([handle.id], reopen=["ok"])
-        assert handle.status() == before
-        assert Command(path).json("jobs", "redrive", handle.id)["changed"] == [handle.id]
-        client = Client(embedq.web.app(other, token=TOKEN))
-        form = client.follow(
-            client.page("/job", id=in_state(handle, "failed").id), "/dead/redrive"
-        )
-        assert "1 dead letter redriven" in client.submit(form).text
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("start", ["0.4.0", "0.3.0"], indirect=True)
-def test_older_client_reads_first_as_a_gather(start, path):
-    with Broker(path) as host:
-        job = host.job(lambda: embedq.first("race", signals=["stop"]), name="job")
-        handle, old = in_state(job.enqueue(), "suspended"), start("old", "client")
-        assert old(f"broker.jobs.status({handle.id!r}).waiting_for.kind") == "gather"
+def test_stored_data_of_0_5_0_keeps_a_handled_failure_and_repeats_a_step(release_envs, path):
+    command, env = [sys.executable, "-c", FAIL_ORDER], release_envs["0.5.0"]
+    subprocess.run(command, cwd=path.parent, env=env, timeout=TIMEOUT_S, check=True)
+    broker = Broker(path)
+    exec(ORDER, {"broker": broker, "outage": [1, 1]})
+    with broker:
+        (order,) = broker.jobs.list(name="order", state="failed")
+        broker.jobs.redrive([order.id], reopen=["sign"])
+        assert broker.get_job(order.id).result(TIMEOUT_S) == 2
 
 
 @pytest.mark.slow

@@ -26,6 +26,8 @@ import requests
 from embedq import JobFailed, Retry
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
+from embedq.jobs.workflows.waits import JobSuspended
+from tests.processes import TIMEOUT_S
 from tests.workflows.error_shapes import MIB, READER, Refused, again, refuse
 
 
@@ -356,9 +358,9 @@ def test_size_is_bounded():
         again(many)
 
 
-# Version 0.4.0
+# Stored data of 0.4.0
 
-EXCHANGE = """
+WRITE_ERRORS = """
 import subprocess, sys, urllib.error, email, httpx, requests
 from collections import namedtuple
 
@@ -384,29 +386,27 @@ def check(process, values, status, http, group):
     assert group.exceptions[0].reason.errno == 2
 
 if __name__ == "__main__":  # release 0.4.0
-    from embedq.jobs.stored_errors import decode_error, encode_error
+    from embedq.jobs.stored_errors import encode_error
 
-    found = [decode_error(line)[0] for line in sys.stdin.buffer]
-    check(*found)
-    assert len(found[0].stderr) == 9000
-    assert (found[1].args[0], found[1].args[2]) == ([*range(250)], (1, 2))
     sys.stdout.buffer.write(b"\\n".join(map(encode_error, errors())))
 """
 
 
+@pytest.fixture
+def stored_by_0_4_0(release_envs, tmp_path):
+    """A function that runs a program with release 0.4.0 and returns its output."""
+
+    def run(program):
+        command, env = [sys.executable, "-c", program], release_envs["0.4.0"]
+        return subprocess.check_output(command, env=env, cwd=tmp_path, timeout=TIMEOUT_S)
+
+    return run
+
+
 @pytest.mark.slow
-def test_released_version_exchanges_errors(release_envs, tmp_path):
-    exec(EXCHANGE, shared := {"__name__": "exchange"})
-    originals = shared["errors"]()
-    output = subprocess.run(
-        [sys.executable, "-c", EXCHANGE],
-        input=b"\n".join(map(encode_error, originals)),
-        env=release_envs["0.4.0"],
-        cwd=tmp_path,
-        stdout=subprocess.PIPE,
-        check=True,
-        timeout=120,
-    ).stdout
+def test_errors_that_0_4_0_has_stored_are_read(stored_by_0_4_0):
+    exec(WRITE_ERRORS, shared := {"__name__": "errors"})
+    output = stored_by_0_4_0(WRITE_ERRORS)
     process, values, _, http_error, _ = found = [
         decode_error(x, READER) for x in output.splitlines()
     ]
@@ -414,7 +414,23 @@ def test_released_version_exchanges_errors(release_envs, tmp_path):
     assert (process.stderr, values.args[0]) == ("x" * 4096, list(range(100)))
     assert http_error.headers.get("Set-Cookie") is None
     http_error.close()
-    originals[3].close()
+
+
+SUSPENSION = """
+import sys
+from embedq.jobs.stored_errors import encode_error
+from embedq.jobs.waits import JobSuspended
+
+error = RuntimeError("the step was interrupted")
+error.__cause__ = JobSuspended()
+sys.stdout.buffer.write(encode_error(error))
+"""
+
+
+@pytest.mark.slow
+def test_class_that_has_moved_since_0_4_0_is_found(stored_by_0_4_0):
+    error = decode_error(stored_by_0_4_0(SUSPENSION), READER)
+    assert type(error.__cause__) is JobSuspended
 
 
 def test_part_that_a_released_host_has_redacted_is_refused():

@@ -12,7 +12,6 @@ import pytest
 
 import embedq
 from embedq import Broker, RetryPolicy, agather, asleep, astep, await_for, step
-from embedq.broker.features import Feature
 from embedq.broker.jobs import suspension
 from embedq.jobs.workflows import parked_waits
 from embedq.workers import task_pool
@@ -353,15 +352,12 @@ def test_only_the_time_outside_waits_counts_towards_the_timeout(pool):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("job_folder", "short_waits")
-@pytest.mark.parametrize("cause", ["thread", "process", "too many", "older host"])
+@pytest.mark.parametrize("cause", ["thread", "process", "too many"])
 def test_run_that_keeps_its_slot_is_suspended_if_other_calls_wait(cause, monkeypatch):
     broker, (job, second) = deploy(declare, cause, None, 0.05)
     if cause == "too many":
         monkeypatch.setattr(task_pool, "WAITING_MAX", 0)
     with broker:
-        if cause == "older host":
-            supports = lambda _, feature: feature is not Feature.WAITING_RUNS  # noqa: E731
-            monkeypatch.setattr(type(broker.backend), "supports", supports)
         handle = job.enqueue()
         second.using(delay="1h").enqueue()
         wait_until((folder() / "runs").exists)

@@ -33,6 +33,7 @@ BlockerKind = Literal[
     "wait",
     "paused",
     "ordering_key",
+    "debounce",
     "rate",
     "rate_per_key",
     "concurrency_per_key",
@@ -48,17 +49,15 @@ class Blocker(msgspec.Struct, frozen=True):
     Attributes:
         kind: The reason.
         until: When it ends, in milliseconds, if that is known.
-        holder: The seq and name of a job that must finish first.
+        holder: The seq and name of a job that must finish first. For "debounce", it is an older
+            call with the same unique key.
         limit: The rate or concurrency that is reached.
-        is_debounce: The `holder` of an "ordering_key" is an older call of a debounced one.
-            Released clients would refuse a further kind.
     """
 
     kind: BlockerKind
     until: int | None = None
     holder: tuple[int, str] | None = None
     limit: Rate | int | None = None
-    is_debounce: bool = False
 
 
 class Blockers(msgspec.Struct, frozen=True):
@@ -93,10 +92,10 @@ def is_waiting(record: JobRecord) -> bool:
     return record.state != "running" and record.state not in FINAL_STATES
 
 
-def record_blockers(record: JobRecord, now: int) -> list[Blocker]:
+def _record_blockers(record: JobRecord, now: int) -> list[Blocker]:
     """Return the reason that the record of a waiting job shows by itself, if there is one."""
     if record.state == "suspended":
-        is_backoff = record.wait is not None and record.wait.is_backoff
+        is_backoff = bool(record.waits) and record.waits[-1].is_backoff
         return [Blocker("step_retry" if is_backoff else "wait", record.due)]
     if record.due is not None and record.due > now:
         return [Blocker("retry" if record.state == "retrying" else "due", record.due)]
@@ -132,9 +131,9 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
 def _waiting_child(
     reader: DatabaseReader, parent: JobRecord, get: Callable[[int], JobRecord | None]
 ) -> JobRecord | None:
-    if parent.wait is None:
+    if not parent.waits:
         return None
-    for seq in reader.read(queries.unfinished_children, parent.wait.id, _CHILDREN_EXAMINED):
+    for seq in reader.read(queries.unfinished_children, parent.waits[-1].id, _CHILDREN_EXAMINED):
         if (child := get(seq)) is not None and is_waiting(child):
             return child
     return None
@@ -165,7 +164,7 @@ def stored_blockers(reader: DatabaseReader, seq: int) -> Blockers | None:
 
 def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> list[Blocker]:
     now, read = reader.now_ms(), reader.read
-    reasons = record_blockers(record, now)
+    reasons = _record_blockers(record, now)
     if (message := read(queries.waiting_message, record.seq)) is None:
         return reasons
     holder, is_due = view.key_holder, not reasons
@@ -177,8 +176,7 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
     if holder is not None and holder != record.seq:
         reasons.append(Blocker("ordering_key", holder=read(queries.with_name, holder)))
     elif older and (is_due or not read(can_supersede, record.seq, older, now)):
-        named = read(queries.with_name, older)
-        reasons.append(Blocker("ordering_key", holder=named, is_debounce=True))
+        reasons.append(Blocker("debounce", holder=read(queries.with_name, older)))
     if is_due and message.limits:
         reasons += _limit_blockers(
             reader, record, _Limits(message.group, message.limits), view, now

@@ -1,18 +1,15 @@
 """The start and the end of a schedule, and their stored form.
 
-They are stored in the expression, as in "every 7d from 2027-01-05T09:00:00Z". A host before
-0.10.0 cannot parse that expression, so it computes no ticks from it. It would ignore a separate
-field, and drop that field when it saves the schedule.
+They are stored in the expression, as in "every 7d from 2027-01-05T09:00:00Z".
 """
 
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
-from embedq.broker.features import Feature
 from embedq.clock import from_ms, to_ms, unix_seconds
 from embedq.errors import InvalidOption, invalid_value
 from embedq.storage.read.jobs import ScheduleDefinition
@@ -25,8 +22,8 @@ _LATEST: Final = 253_402_300_799_999
 class Bounds(msgspec.Struct, frozen=True):
     """The earliest and the latest time of a tick. Both are inclusive, and None means no limit."""
 
-    start_ms: Annotated[int | None, Feature.SCHEDULE_BOUNDS] = None
-    end_ms: Annotated[int | None, Feature.SCHEDULE_BOUNDS] = None
+    start_ms: int | None = None
+    end_ms: int | None = None
 
 
 UNBOUNDED: Final = Bounds()

@@ -56,7 +56,7 @@ class Declarations:
         *,
         restore: bool,
     ) -> int:
-        """Implement `Admin.schedule_declare`, or without `restore`, `Admin.schedule_redeclare`."""
+        """Implement `Admin.schedule_declare`."""
         with self._lock:
             position = schedules.declare_schedule(
                 self._engine, name, definition, now, next_tick, restore=restore

@@ -116,7 +116,7 @@ def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, sk
     task = ScheduleTask(engine, name, update, tick=tick)
     try:
         task.run()
-    except ScheduleNotFound:  # a 0.2.0 process would respond by declaring the schedule again
+    except ScheduleNotFound:  # a process can still declare a schedule that was removed
         return False
     return task.put is not None
 

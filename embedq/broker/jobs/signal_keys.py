@@ -1,4 +1,4 @@
-"""Signals with a dedup key, which take effect once although `continue_as` frees their name."""
+"""Store signals. One with a dedup key takes effect once, although `continue_as` frees its name."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _KEY_WINDOW_MS: Final = 30 * 86_400_000
 
 
 class SignalOutcome(IntEnum):
-    """The result of a signal with a key. Only `STORED` changes the job or records the key."""
+    """The result of a signal. Only `STORED` changes the job or records the key."""
 
     REFUSED = 0
     STORED = 1
-    #: The key was used with this value.
+    #: The key was used with this value. Without a key, the job already has this value.
     REPEATED = 2
     #: The key was used with another value.
     KEY_REUSED = 3
@@ -35,7 +35,7 @@ class SignalOutcome(IntEnum):
 
     @property
     def is_received(self) -> bool:
-        """Whether the job has received a signal with the key, now or earlier."""
+        """Whether the job has received the signal or its key, now or earlier."""
         return self in {SignalOutcome.STORED, SignalOutcome.REPEATED, SignalOutcome.KEY_REUSED}
 
 
@@ -84,10 +84,12 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
 
 
 def send_signal(
-    engine: Core, seq: int, name: str, value: bytes, key: str, *, replace: bool
+    engine: Core, seq: int, name: str, value: bytes, key: str | None, *, replace: bool
 ) -> SignalOutcome | None:
-    """Implement `Admin.job_signal_once`."""
+    """Implement `Admin.job_signal`."""
     check_signal(name, value, engine.limits)
+    if key is None:
+        return _send_without_key(engine, seq, name, value)
     now, read = engine.now_ms(), engine.reader.read
     job = read(job_queries.locate, seq, now)
     if job is None or (queue := engine.queues.get(job.queue)) is None:
@@ -100,4 +102,18 @@ def send_signal(
         replace,
     )
     outcome = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.outcome)
+    return None if outcome is None else SignalOutcome(outcome)
+
+
+def _send_without_key(engine: Core, seq: int, name: str, value: bytes) -> SignalOutcome | None:
+    op = SaveSignal(seq, name, value, engine.now_ms())
+
+    def result() -> SignalOutcome | None:
+        if op.accepted is None:
+            return None
+        if op.is_stored:
+            return SignalOutcome.STORED
+        return SignalOutcome.REPEATED if op.accepted else SignalOutcome.REFUSED
+
+    outcome = commit_once(engine, StoreOnlyTask(op, len(value)), result)
     return None if outcome is None else SignalOutcome(outcome)

@@ -158,7 +158,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     original_id: str = ""
 
     def __post_init__(self) -> None:
-        if not self.original_id:  # the call is in an outbox, or the host runs 0.5.0 or earlier
+        if not self.original_id:  # the call is in an outbox, or 0.5.0 wrote this stored data
             headers = self.headers if type(self.headers) is dict else {}  # it is not checked
             earlier = headers.get(OUTBOX_ID_HEADER) or headers.get(REDRIVEN_FROM)
             msgspec.structs.force_setattr(self, "original_id", earlier or self.id)

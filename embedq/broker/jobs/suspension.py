@@ -8,8 +8,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from embedq.broker.call_records import commit_once
-from embedq.broker.core import CompositeTask, Core, StoreOnlyTask
+from embedq.broker.core import CompositeTask, Core
 from embedq.broker.dead_letters import RedriveTask
 from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.tasks import commit_fenced, stale_attempt
@@ -18,12 +17,12 @@ from embedq.broker.put import RowsPut
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.retries import delays_others
 from embedq.broker.state import GroupState, Lease, QueueState, WaitingRun
-from embedq.errors import InvalidOption, LimitExceeded, UnsupportedOption
+from embedq.errors import InvalidOption, LimitExceeded
 from embedq.limits import Limits
 from embedq.message import Draft
 from embedq.names import check_key
 from embedq.storage.database import Connection
-from embedq.storage.ops import CheckWaits, LinkChildren, Op, OpenWait, SaveSignal, Suspend
+from embedq.storage.ops import CheckWaits, LinkChildren, Op, OpenWait, Suspend
 from embedq.storage.ops.journal import Continue
 from embedq.storage.ops.start_markers import DeleteStartMarker
 from embedq.storage.ops.workflows import AbandonWaits
@@ -39,9 +38,8 @@ _Rows = list[tuple[QueueState, Row]]
 class WaitRequest(msgspec.Struct, frozen=True):
     """A wait that a job has reached. `total` and `digest` describe the calls of a gather.
 
-    The time `until` replaces `timeout_ms`. A worker of release 0.3.0 sends no `position`.
-    `concurrent` has the name, kind and timeout of the waits of other tasks, between this release
-    and 0.4.0. A gather with `signals` is a `first`. `turn` is 0 if its outcome takes a turn.
+    The time `until` replaces `timeout_ms`. A backoff has no `position`. A gather with `signals`
+    is a `first`. `turn` is 0 if its outcome takes a turn.
     With `is_interrupted`, the wait raises the cancellation that other tasks have received.
     """
 
@@ -52,7 +50,6 @@ class WaitRequest(msgspec.Struct, frozen=True):
     digest: str = ""
     until: int | None = None
     position: int | None = None
-    concurrent: list[tuple[str, StoredWaitKind, int]] = []
     signals: list[str] | None = None
     turn: int | None = None
     is_interrupted: bool = False
@@ -105,14 +102,6 @@ def check_signal(name: str, value: bytes, limits: Limits) -> None:
         )
 
 
-def send_signal(engine: Core, seq: int, name: str, value: bytes) -> bool | None:
-    """Implement `Admin.job_signal`."""
-    check_signal(name, value, engine.limits)
-    op = SaveSignal(seq, name, value, engine.now_ms())
-    accepted = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.accepted)
-    return None if accepted is None else bool(accepted)
-
-
 def enter_wait(
     engine: Core, queue: str, seq: int, token: int, request: WaitRequest
 ) -> WaitRecord | None:
@@ -132,20 +121,7 @@ def enter_wait(
             opened = _open_op(engine, seq, request, [state])
             commit_fenced(engine, queue, seq, token, opened, CheckWaits([opened]))
             wait = read(workflow_queries.get_wait, seq, request.name)
-    if wait is not None and wait.state == "interrupted" and request.position is None:
-        raise UnsupportedOption(
-            "this job was cancelled with cleanup, which needs a worker with embedq 0.4.0 or later",
-            hint="upgrade the worker and redrive the job, or cancel it without cleanup",
-        )
     return wait
-
-
-def suspend(
-    engine: Core, queue: str, seq: int, token: int, request: WaitRequest, children: Children
-) -> None:
-    """Implement `Admin.job_suspend`."""
-    others = [Opening(WaitRequest(*each)) for each in request.concurrent]
-    open_waits(engine, queue, seq, token, [Opening(request, children), *others], [], suspends=True)
 
 
 def open_waits(

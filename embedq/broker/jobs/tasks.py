@@ -36,7 +36,7 @@ def observe_job(engine: Core, seq: int) -> JobRecord | None:
 def cancel_job(
     engine: Core, seq: int, *, force: bool = False, cleanup: bool = False
 ) -> JobRecord | None:
-    """Implement `Admin.job_cancel` and `Admin.job_cancel_with_cleanup`."""
+    """Implement `Admin.job_cancel`."""
     record = get_job(engine, seq)
     if record is None or record.state in FINAL_STATES:
         return record

@@ -272,7 +272,7 @@ class CallCodec:
         )
 
     def earlier_body(self, call: Call) -> bytes:
-        """Return a call as releases 0.3.0 and 0.4.0 encoded it. Only pydantic models differ."""
+        """Return a call as in stored data of 0.3.0 and 0.4.0. Only pydantic models differ."""
         positional, named = [*call.args], {**call.kwargs}
         with suppress(Exception):  # validators and serializers are application code
             args, kwargs = self.decode(call)

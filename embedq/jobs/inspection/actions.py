@@ -13,7 +13,6 @@ import msgspec
 
 from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
-from embedq.broker.features import Feature
 from embedq.broker.jobs.signal_keys import SignalOutcome
 from embedq.broker.jobs.suspension import check_signal
 from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
@@ -84,11 +83,14 @@ def cancel(backend: Backend, seqs: Sequence[int], *, force: bool = False) -> lis
 
 def cancel_with_cleanup(backend: Backend, seqs: Sequence[int]) -> list[int]:
     """Ask unfinished jobs to compensate, and cancel those that have nothing to undo."""
-    backend.require(Feature.JOURNAL)
     jobs = _find(backend, seqs, set(STATES) - FINAL_STATES)
     # Parents first, so that none of them handles the cancellation of a child instead of its own.
-    order = reversed(_children_first(jobs))
-    return sorted(seq for seq in order if backend.admin.job_cancel_with_cleanup(seq))
+    accepted = []
+    for seq in reversed(_children_first(jobs)):
+        record = backend.admin.job_cancel(seq, cleanup=True)
+        if record is not None and record.accepts_cleanup:
+            accepted.append(seq)
+    return sorted(accepted)
 
 
 def redrive(
@@ -110,8 +112,7 @@ def redrive(
         hide: Redacts the names in `unchanged` and in errors.
         unchanged: Receives the names that could be reopened in each job where nothing was.
     """
-    if names := _checked_names(reopen):
-        backend.require(Feature.REOPENING)
+    names = _checked_names(reopen)
     jobs = _find(backend, seqs, {"failed"})
     finished: tuple[str, ...] = ()
     if names and jobs:
@@ -134,8 +135,6 @@ def unreopened(
     backend: Backend, seqs: list[int], reopen: Sequence[str] = ()
 ) -> dict[int, list[str]]:
     """Return the failed waits and steps of the jobs in which a redrive would reopen nothing."""
-    if not backend.supports(Feature.REOPENING):
-        return {}
     return {
         seq: found.on_request
         for seq, found in backend.admin.job_reopenable(seqs).items()
@@ -199,8 +198,6 @@ def _finished_steps(
     unknown = [name for name in others if not any(name in each for each in finished.values())]
     if not unknown:
         return tuple(others)
-    if any(name in unknown for seq in seqs for name in backend.admin.job_steps(seq)):
-        backend.require(Feature.REPEATED_STEPS)
     failures, steps = _redacted(failed, hide), _redacted(finished, hide)
     shown = [*dict.fromkeys(failures + steps)]
     subject = "the job has" if len(seqs) == 1 else "the jobs have"
@@ -245,11 +242,8 @@ def signal(
             ),
         ) from None
     check_signal(name, value, backend.limits)
-    if key is None:
-        if backend.admin.job_signal(seq, name, value):
-            return None
-    elif outcome := backend.admin.job_signal_once(seq, name, value, key, replace=replace):
-        return outcome
+    if outcome := backend.admin.job_signal(seq, name, value, key, replace=replace):
+        return None if key is None else outcome
     state = existing(backend.admin.job_get(seq), job_id).state
     problem = "its wait has already ended, or it has another value or a step with this name"
     hint = "a job accepts one value for each name of a wait_for(), until the wait times out"

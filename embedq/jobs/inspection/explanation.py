@@ -8,10 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from embedq.access import older_hosts
 from embedq.access.observer import NO_RESPONSE
 from embedq.access.view import StoreView, View
-from embedq.broker.features import Feature
 from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
 from embedq.broker.limits.options import Rate
 from embedq.broker.stalls import START_HINT
@@ -97,7 +95,7 @@ def stall_remedy(record: JobRecord, host: Backend) -> str:
     """Return what to do about a job that nothing running can complete, or "" for any other."""
     if not record.seq:
         return f"Start a broker that declares the outbox, {START_HINT}."
-    found = older_hosts.job_blockers(host, record) if is_waiting(record) else None
+    found = host.admin.job_blockers(record.seq) if is_waiting(record) else None
     if found is not None and found.child is not None:
         return stall_remedy(found.child, host)
     if found is None or _TIMED & (kinds := {each.kind for each in found.reasons}):
@@ -149,7 +147,7 @@ def _ask_database(stored: Callable[[int], Blockers | None], record: JobRecord) -
 
 
 def _ask_host(host: Backend, record: JobRecord, *, is_sandbox: bool) -> _Answer:
-    found = older_hosts.job_blockers(host, record)
+    found = host.admin.job_blockers(record.seq)
     if found is None:
         return [], None
     return list(_host_clauses(record, host, found, is_sandbox=is_sandbox)), found.child
@@ -164,11 +162,10 @@ def _host_clauses(
         if not found.reasons:
             yield ["the sandbox runs jobs only while the test waits, as in run_until_idle()"]
         return
-    is_current = host.supports(Feature.JOB_INSPECTION)
     needs_worker = not found.claims and _TIMED.isdisjoint(each.kind for each in found.reasons)
     if problem := _worker_problem(record, host, found):
         yield [problem]
-    elif needs_worker and is_current and (cancelled := _cancelled_job(host, record.queue)):
+    elif needs_worker and (cancelled := _cancelled_job(host, record.queue)):
         yield [f"all workers of {queue} are busy"]
         yield ["job ", cancelled, " was cancelled, but its function has not returned"]
     elif needs_worker and found.leases:
@@ -177,11 +174,8 @@ def _host_clauses(
         return
     elif not found.claims:
         yield [f"the workers of {queue} are starting, stopping or blocked"]
-    elif is_current:
-        yield [f"the job is ready, and waits for its turn in {queue}"]
     else:
-        yield ["the job waits for its turn, a limit or an ordering key"]
-        yield ["the host runs an older version of embedq, which does not report the reason"]
+        yield [f"the job is ready, and waits for its turn in {queue}"]
 
 
 def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
@@ -193,7 +187,7 @@ def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
 
 def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
     """Return the clause for a job that no running process can run, or ""."""
-    wanted, processes = (record.queue, JOB_GROUP), older_hosts.processes(host)
+    wanted, processes = (record.queue, JOB_GROUP), host.admin.processes()
     consumers = [c for each in processes for c in each.consumers if (c.queue, c.group) == wanted]
     if not consumers:
         # A worker can claim before the host has its first report.
@@ -215,12 +209,12 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
         return _join([_waits_clause(record.waits), *current], "; ")
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
-    key = "unique" if blocker.is_debounce else "ordering"
     clauses: dict[str, Parts] = {
         "due": ["the job is not due until ", until],
         "retry": [f"attempt {record.attempts} has failed, and the retry is due at ", until],
         "paused": [f"queue {record.queue!r} is paused"],
-        "ordering_key": ["job ", holder, f" has the same {key} key and must finish first"],
+        "ordering_key": ["job ", holder, " has the same ordering key and must finish first"],
+        "debounce": ["job ", holder, " has the same unique key and must finish first"],
         "rate": [f"the rate limit of {limit} is reached until ", until],
         "rate_per_key": [f"the job's key has reached its rate limit of {limit} until ", until],
         "concurrency_per_key": [

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidOption, JobNotFound, UnsupportedOption, invalid_value, short_repr
+from embedq.errors import InvalidOption, JobNotFound, invalid_value, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
 from embedq.jobs.inspection.parameters import StoredCall
@@ -130,8 +130,7 @@ def find_job(view: View, seq: int) -> JobRecord | None:
     """Return a job, even if its result has expired and it is kept only for its failures."""
     record = view.job_get(seq)
     if record is None:
-        with suppress(UnsupportedOption):
-            return next(iter(view.job_scan(JobFilter(seq=seq), None, 1).records), None)
+        return next(iter(view.job_scan(JobFilter(seq=seq), None, 1).records), None)
     return record
 
 

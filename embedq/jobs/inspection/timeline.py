@@ -29,7 +29,13 @@ _OUTCOMES: Final = {
     "discarded": "failed",
     "final": "failed",
 }
-_DONE: Final = {"step": "succeeded", "gather": "succeeded", "signal": "received", "sleep": "ended"}
+_DONE: Final = {
+    "step": "succeeded",
+    "gather": "succeeded",
+    "first": "succeeded",
+    "signal": "received",
+    "sleep": "ended",
+}
 _CANCELLATION: Final = {
     "requested": "Cancellation was requested; the job starts its cleanup at its next wait.",
     "raised": "Cancellation was requested; the job is cancelled when its cleanup has finished.",
@@ -109,14 +115,14 @@ class TimelineBuilder:
     def _entry(self, stored: EntryRecord) -> Entry:
         outcome = self._outcome(stored)
         error = stored.error and self._hide.step_error(stored.error)
-        signals = [*map(self._hide.text, stored.signals or ())]
+        signals = [*map(self._hide.text, stored.signals)]
         key = None if stored.winner is None else stored.winner.key
         winner = self._hide.text(key) if isinstance(key, str) else key
         end = self._now if outcome == "waiting" else stored.finished
         # A failed step has only the time of its first failure.
         is_timed = stored.kind != "step" or stored.state == "done"
         return Entry(
-            kind=stored.kind if stored.signals is None else "first",
+            kind=stored.kind,
             name=self._hide.text(stored.name),
             outcome=outcome,
             started_at=to_datetime(stored.started),
@@ -125,7 +131,7 @@ class TimelineBuilder:
             if is_timed and outcome != "pending"
             else None,
             due_at=to_datetime(stored.due) if outcome in {"waiting", "retrying"} else None,
-            detail=_detail(stored) if stored.signals is None else _race(stored, signals, winner),
+            detail=_race(stored, signals, winner) if stored.kind == "first" else _detail(stored),
             error="" if error is None else _error_text(error.type, error.message),
             counts=stored.counts and ChildCounts(*stored.counts),
             children=list(map(self._child, stored.children)),

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.broker.monitoring.processes import REPORT_INTERVAL_S, ProcessInfo
 from embedq.errors import EmbedqError, short_repr
 from embedq.storage.read.jobs import JOB_GROUP, Backlog
@@ -70,8 +69,6 @@ class UnknownCallCheck(ServiceFactory):
         return ServiceThread("embedq-job-check", run, stop_timeout_s=_STOP_TIMEOUT_S)
 
     def _run(self, backend: Backend, thread: ServiceThread) -> None:
-        if not backend.supports(Feature.JOB_DISCOVERY):
-            return
         with suppress(EmbedqError):  # the broker has stopped, or has no host
             found, epoch = self._find(backend), -1
             # Without jobs of its own, it depends on reports, which a new host does not have yet.

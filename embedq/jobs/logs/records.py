@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from datetime import datetime
 from operator import itemgetter
 from typing import TYPE_CHECKING
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from embedq.clock import from_ms
-from embedq.errors import UnsupportedOption
 from embedq.storage.read.job_logs import AttemptLines, LogLine
 from embedq.support.humanize import pluralize
 from embedq.support.serializable import Serializable
@@ -62,8 +60,7 @@ def _record(attempt: int, line: LogLine, hide: Callable[[str], str]) -> JobLogRe
 
 
 def displayed_records(view: View, job: JobRecord, redactor: Redactor) -> list[JobLogRecord]:
-    """Return the records for a command or page, which shows the job even with an older host."""
-    with suppress(UnsupportedOption):
-        if not job.expired:
-            return log_records(view.job_logs(job.seq), redactor.for_body(job.body))
-    return []
+    """Return the redacted records for a command or page. An expired job has none."""
+    if job.expired:
+        return []
+    return log_records(view.job_logs(job.seq), redactor.for_body(job.body))

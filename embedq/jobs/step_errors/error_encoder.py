@@ -1,8 +1,8 @@
 """Convert an exception to JSON, and record which of its parts are omitted.
 
-A value that JSON lacks becomes an object with one key that names its type. Version 0.4.0 decodes
-an unknown type as None, and an object with the keys "class" and "enum" as the value of "enum" if
-the class is not an enumeration. Newer types therefore use that form, with their kind in "kind".
+A value that JSON lacks becomes an object with one key that names its type. A value that needs its
+class has the keys "class", "kind" and "enum". The last one holds the plain content for every kind,
+because stored data of 0.4.0 used this form only for enumerations.
 """
 
 from __future__ import annotations
@@ -297,7 +297,7 @@ class Encoder:
         return stored | {"enum": plain} | details
 
     def _items(self, items: Iterable[object], scope: _Scope, *, is_pair: bool = False) -> object:
-        """Encode a list. JSON arrays contain no objects, which 0.4.0 would not decode there."""
+        """Encode a list. One that contains JSON objects is stored under the key "list"."""
         self._count(*(0, 2) if is_pair else (2, 1))
         stored = [self._value(each, scope) for each in items]
         if any(type(each) is dict for each in stored):
@@ -344,7 +344,7 @@ class Encoder:
                 data = converter.to_data(value)
             except AttributeError:  # a time zone that has no name
                 return self._reference(value, scope)
-            plain = self._part(partial(self._released_form, value, scope))
+            plain = self._part(partial(self._fallback, value, scope))
             return self._typed("converted", cls, plain, data=self._value(data, scope))
         if is_record(cls):
             # A reference to the object from one of its attributes is omitted.
@@ -367,15 +367,11 @@ class Encoder:
         texts = self._texts(value, scope)
         return self._typed("object", cls, {"object": fields}, omitted=omitted, **texts)
 
-    def _released_form(self, value: Any, scope: _Scope) -> object:  # noqa: ANN401
-        """Return what version 0.4.0 reads in place of a converted value."""
-        if isinstance(value, datetime):
-            return {"datetime": self._scalar(msgspec.to_builtins(value))}
-        if isinstance(value, bytearray):
-            return self._scalar(bytes(value[:_COPY_BYTES]))
+    def _fallback(self, value: Any, scope: _Scope) -> object:  # noqa: ANN401
+        """Return what replaces a converted mapping if its class is not defined in a replay."""
         if callable(getattr(value, "items", None)):
             return {"headers": [self._items(each, scope) for each in islice(value.items(), 100)]}
-        return self._scalar(str(value)) if short_name(type(value)) == "httpx.URL" else None
+        return None
 
     def _record(self, value: Any, cls: type, scope: _Scope) -> _Json:  # noqa: ANN401
         attributes, properties = attributes_of(value), {}
@@ -476,10 +472,9 @@ def _scalar(value: Any) -> object:  # noqa: ANN401
         stored = {"bytes": value.decode("latin-1")}
         is_compact = len(msgspec.json.encode(stored)) <= max(6 * _COPY_BYTES, len(value) * 4 // 3)
         return stored if is_compact else {"base64": base64.b64encode(value).decode()}
-    if cls is str and not value.isascii() and (printable := _printable(value)) != value:
+    if cls is str and not value.isascii() and _printable(value) != value:
         data = value.encode("utf-8", "surrogatepass").decode("latin-1")
-        plain = printable[:_COPY_BYTES]
-        return {"kind": "text", "class": [class_name(str)], "enum": plain, "data": data}
+        return {"kind": "text", "class": [class_name(str)], "enum": None, "data": data}
     return value
 
 

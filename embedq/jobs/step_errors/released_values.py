@@ -1,4 +1,4 @@
-"""The objects and mappings in an error of release 0.4.0, which behave as in that release."""
+"""The objects and mappings in errors that 0.4.0 has stored. They behave as in that release."""
 
 from __future__ import annotations
 

@@ -61,6 +61,8 @@ _LOCAL_CLASSES: Final = 100
 #: `Py_TPFLAGS_BASETYPE`
 _ALLOWS_SUBCLASSES: Final = 1 << 10
 _MAIN: Final = frozenset({"__main__", "__mp_main__"})
+#: The current module of each class that stored data names by an earlier module.
+_MOVED: Final = {("embedq.jobs.waits", "JobSuspended"): "embedq.jobs.workflows.waits"}
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
     "base64": base64.b64decode,
     "bytes": lambda text: text.encode("latin-1"),
@@ -83,7 +85,7 @@ def encode_error(error: BaseException) -> bytes:
     """Return an exception as JSON. It waits a few seconds at most for the body of an HTTPError."""
     with inspecting():
         data = Encoder().encode(error)
-    # A host of version 0.4.0 redacts what it stores, which changes this number.
+    # A redaction changes this number. A host of 0.4.0 has redacted its stored data.
     return b'%b,"markers":%d}' % (data[:-1], data.count(HIDDEN.encode()))
 
 
@@ -450,7 +452,7 @@ class _Decoder:
         module, name = stored["class"][0]
         if classes := self._watched_classes(module, name):
             return classes, {}
-        generated = stored.get("generated", {})  # releases before 0.6.0 did not record them
+        generated = stored.get("generated", {})  # stored data before 0.6.0 lacks them
         members: _Json = {"__module__": module, "__qualname__": name}
         if not (has_unknown_members := self._is_unimported(module)):
             if "generated" in stored and name not in generated:
@@ -580,6 +582,7 @@ def _attach_file(error: Any, file: Any) -> None:  # noqa: ANN401
 
 def _classes(root: type[T], module: str, name: str) -> list[type[T]]:
     """Return the subclasses of `root` with a name, the newest first."""
+    module = _MOVED.get((module, name), module)
     if module not in sys.modules and module.partition(".")[0] in sys.modules:
         with suppress(Exception):  # a package can import its modules on first use
             if not module.endswith("__main__"):

@@ -145,7 +145,7 @@ def _differ(before: dict[str, _Argument], after: dict[str, _Argument]) -> bool:
 
 
 def _differ_from_0_3_0(stored: str, calls: Iterable[Call]) -> bool:
-    """Compare with a digest of release 0.3.0, which is possible only for the same signatures."""
+    """Compare with a digest in stored data of 0.3.0. That requires the same signatures."""
     signatures, checksum = set(), 0
     for call in calls:
         keywords = sorted(call.kwargs)

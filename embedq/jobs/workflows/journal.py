@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from embedq.broker.delivery import Delivery
-from embedq.broker.features import Feature
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry
 from embedq.jobs.attempt import call_store, write_fenced
@@ -21,7 +20,7 @@ from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.replay import Replay
 from embedq.jobs.workflows.turns import Key, Turns
 from embedq.storage import job_state_keys
-from embedq.storage.read.journal import Cause, StepError, StoredJournal
+from embedq.storage.read.journal import Cause, StepError
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
 
@@ -58,9 +57,8 @@ class Journal:
     def __init__(self, delivery: Delivery[Any], started: float, *, is_async: bool) -> None:
         self._started = started
         self._delivery, backend = delivery, delivery.backend
-        self.is_supported = backend.supports(Feature.JOURNAL)
-        self.has_turns = backend.supports(Feature.TURNS)
-        stored = self._load(with_order=is_async and self.has_turns)
+        load = partial(backend.admin.job_journal, with_order=is_async)
+        stored = call_store(delivery, load, delivery.seq)
         self._clock_offset = stored.now - backend.now_ms()
         self.state = stored.state
         #: The result of each finished step. An empty one must be read from the host.
@@ -129,14 +127,6 @@ class Journal:
     def has_wait(self, name: str) -> bool:
         """Return whether a gather or a wait for signals is known to be stored."""
         return name in self.waits or name in self.other_waits
-
-    def _load(self, *, with_order: bool) -> StoredJournal:
-        delivery, backend = self._delivery, self._delivery.backend
-        if self.is_supported:
-            load = partial(backend.admin.job_journal, with_order=with_order)
-            return call_store(delivery, load, delivery.seq)
-        names = call_store(delivery, backend.admin.job_steps, delivery.seq)
-        return StoredJournal(backend.now_ms(), steps=names, results=[b""] * len(names))
 
     def now_ms(self) -> int:
         """Return the host's time, which decides when a wait ends."""
@@ -234,9 +224,7 @@ class Journal:
     def save_observations(self, *, with_attempts: bool = False) -> None:
         """Store the new turns and notes. No step or child may start before that."""
         with_attempts = with_attempts and self.has_unsaved_attempts
-        if not self.has_turns or not (
-            with_attempts or self.turns.unsaved or self.has_unsaved_notes
-        ):
+        if not (with_attempts or self.turns.unsaved or self.has_unsaved_notes):
             return
         with self._saving:
             turns, notes = self.turns.unsaved[:], dict(self._notes)
@@ -271,16 +259,15 @@ class Journal:
         self, error: BaseException, number: int, step: RunningStep, turn: int | None
     ) -> None:
         """Record an error that is stored if the job reaches a wait."""
-        if self.is_supported:
-            elapsed_ms = to_ms(SystemClock.monotonic() - self._started)
-            data, now = encode_error(error), self._delivery.backend.now_ms()
-            name, attempts = step.name, self.reopened.get(step.name, 0) + 1
-            stored = StepError(name, number, "caught", data, attempts, now, elapsed_ms, turn)
-            self.unsaved.append((stored, step.outer))
-            if not self.is_concurrent:
-                self._unsaved_failures.clear()
-            failure = Failure(error, "caught", name, number, *self._counts(), is_replayed=False)
-            self._unsaved_failures.append(failure)
+        elapsed_ms = to_ms(SystemClock.monotonic() - self._started)
+        data, now = encode_error(error), self._delivery.backend.now_ms()
+        name, attempts = step.name, self.reopened.get(step.name, 0) + 1
+        stored = StepError(name, number, "caught", data, attempts, now, elapsed_ms, turn)
+        self.unsaved.append((stored, step.outer))
+        if not self.is_concurrent:
+            self._unsaved_failures.clear()
+        failure = Failure(error, "caught", name, number, *self._counts(), is_replayed=False)
+        self._unsaved_failures.append(failure)
 
     def note_compensation(self, name: str, handled: BaseException) -> None:
         """Record that the job starts the step `name` while it handles an exception."""

@@ -6,8 +6,6 @@ import logging
 from contextlib import suppress
 from typing import Literal
 
-from msgspec.structs import replace
-
 from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Opening
 from embedq.decisions import Reject
@@ -58,7 +56,7 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None
     with suppress(EmbedqError):  # the attempt must fail with its own exception
         journal.forget_caught()
         journal.save_observations()
-        if journal.is_supported and journal.failures:
+        if journal.failures:
             repetitions = journal.save_cause([] if diverged else causes, error)
     if diverged is not None:
         raise PermanentFailure(
@@ -116,8 +114,7 @@ def end_delivery(waits: Waits) -> None:
         waits.has_failed = True
         with suppress(EmbedqError):
             waits.journal.save_observations()
-            if waits.journal.is_supported:
-                waits.journal.save_cause([], ending)
+            waits.journal.save_cause([], ending)
         if isinstance(ending, Reject):
             raise ending
         raise _permanent(ending) from ending
@@ -167,16 +164,12 @@ def _suspend(waits: Waits, first: Opening) -> None:
     # A backoff does not start the attempts again, so the job's retries still see new ones.
     is_wait = any(each.request.kind != "backoff" for each in (first, *others))
     journal.save_observations(with_attempts=is_wait)
-    if journal.has_turns:
-        has_backoff = any(each.request.kind == "backoff" for each in (first, *others))
-        save_suspension(delivery, journal.state, has_backoff=has_backoff)
-    if journal.has_turns and (journal.is_concurrent or others):
+    has_backoff = any(each.request.kind == "backoff" for each in (first, *others))
+    save_suspension(delivery, journal.state, has_backoff=has_backoff)
+    if journal.is_concurrent or others:
         open_waits(waits, [first, *others], sorted(waits.abandoned), suspends=True)
-        return
-    timed = [each.request for each in others if each.request.until is None]
-    concurrent = [(r.name, r.kind, r.timeout_ms) for r in timed if r.timeout_ms is not None]
-    request = replace(first.request, concurrent=concurrent)
-    write_fenced(delivery, delivery.backend.admin.job_suspend, request, first.children)
+    else:
+        write_fenced(delivery, delivery.backend.admin.job_open_waits, [first], [], True)
 
 
 def open_waits(

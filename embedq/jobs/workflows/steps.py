@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
-from embedq.broker.features import Feature
 from embedq.broker.redaction import safe_redactor
 from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
@@ -185,8 +184,6 @@ class StepCall:
         """Return the stored result, a `StoredError` or `MISSING`."""
         delivery, name = self._delivery, self._name
         check_running(delivery)
-        if self._policy is not None:
-            delivery.backend.require(Feature.JOURNAL)
         journal, admin = self._waits.journal, delivery.backend.admin
         journal.action_count += 1
         journal.wait_count += self._policy is not None or name in journal.reopened
@@ -267,7 +264,7 @@ class StepCall:
         waits, journal = self._waits, self._waits.journal
         is_known = journal.state.cleanup == "requested" or waits.is_told_to_stop
         is_requested = is_known and waits.cancellation is None
-        return is_requested and journal.has_turns and not self._running.outer
+        return is_requested and not self._running.outer
 
     def _end_backoff(self) -> bool:
         """Continue in the same run after a backoff. Return whether a cancellation prevents it."""
@@ -284,8 +281,6 @@ class StepCall:
         if not journal.is_cleanup_requested():
             journal.skip_to(due)
             return False
-        if not journal.has_turns:
-            self._waits.suspend_until(self._running, due)
         return True
 
     def _interruption(self) -> StepError:
@@ -306,9 +301,7 @@ class StepCall:
         backend = delivery.backend
         waits.journal.save_observations()
         if waits.has_history is not False:
-            waits.has_history = backend.supports(Feature.STEP_HISTORY) and write_fenced(
-                delivery, backend.admin.job_start_step, self._name
-            )
+            waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
             self._is_in_history = waits.has_history
         self._started, self._earlier_errors = backend.monotonic(), len(waits.journal.unsaved)
 
@@ -323,7 +316,7 @@ class StepCall:
             return None  # it ends the job, and says nothing about the step
         journal.discard_nested_errors(self._running)
         if waits.is_cancellation(error):  # the compensation must not run the step again
-            return self._interruption() if journal.has_turns else None
+            return self._interruption()
         earlier, number, now = self._retrying, self._error_number(), journal.now_ms()
         if self._policy is None:
             return StepError(self._name, number, "caught", b"")
@@ -434,13 +427,11 @@ class StepCall:
         After a failure or timeout, the result is still stored unless another attempt has started.
         """
         delivery, backend = self._delivery, self._delivery.backend
-        is_timed = backend.supports(Feature.JOB_INSPECTION)
-        run_ms = to_ms(backend.monotonic() - self._started) if is_timed else None
+        run_ms = to_ms(backend.monotonic() - self._started)
         try:
             write_fenced(delivery, backend.admin.job_save_step, self._name, result, run_ms, turn)
         except StaleLease:
-            has_failed = self._waits.has_failed or delivery.cancelled.requested == "timeout"
-            if has_failed and backend.supports(Feature.LATE_STEPS):
+            if self._waits.has_failed or delivery.cancelled.requested == "timeout":
                 continuations = self._waits.journal.state.continuations
                 late = (delivery.seq, delivery.attempt, self._name, result, continuations, turn)
                 call_store(delivery, backend.admin.job_save_late_step, *late)

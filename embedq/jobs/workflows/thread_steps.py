@@ -113,7 +113,7 @@ class ThreadCalls:
         for earlier in filter(order.is_ordered, call.keys[:-1]):
             order.hold(earlier)
             order.withdraw(earlier)
-        if self._is_closed or not (journal.is_concurrent and journal.has_turns):
+        if self._is_closed or not journal.is_concurrent:
             self._complete(future)
         elif self._waits.ending is not None:
             pass  # the task receives the suspension
@@ -162,7 +162,7 @@ class ThreadStepCall(StepCall):
     @property
     def _is_ordered(self) -> bool:
         journal = self._waits.journal
-        return self._thread_call is not None and journal.is_concurrent and journal.has_turns
+        return self._thread_call is not None and journal.is_concurrent
 
     def _outcome(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         call = None if self._running.outer else self._threads.enter(self._name)

@@ -78,14 +78,6 @@ class OpenWait(Op, msgspec.Struct):
         tx.workflows.queues.update(self.queues)
         for queue in self.queues:  # the next host finds the queues by this flag
             tx.execute("UPDATE queue SET is_job=TRUE WHERE id=? AND NOT is_job", (queue,))
-        if self.position is None and self.total:
-            # A worker of release 0.3.0 sees the id of the latest redrive, and the calls of its
-            # gather may contain that id. Later runs must see the same one.
-            tx.execute(
-                "UPDATE job_state SET origin=NULL WHERE seq=:seq "
-                "AND NOT EXISTS (SELECT 1 FROM job_wait WHERE seq=:seq AND name=:name)",
-                {"seq": self.seq, "name": self.name},
-            )
         stored = tx.execute(
             "INSERT INTO job_wait"
             "(seq,name,kind,state,started,deadline,total,digest,position,signals,turn,steps) "

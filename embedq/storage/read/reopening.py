@@ -174,7 +174,7 @@ def _has_step_after(db: Connection, wait: WaitRecord) -> bool:
 def _has_continued(db: Connection, seq: int, wait: WaitRecord) -> bool:
     """Return whether a job has started a step or any wait since the failure of `wait`.
 
-    Hosts before 0.6.0 have marked no failure as handled, so this also compares the stored times.
+    Stored data before 0.6.0 marks no failure as handled, so this also compares the times.
     """
     values = {"seq": seq, "id": wait.id, "ended": wait.finished}
     waits = "job_wait WHERE seq=:seq AND +id>:id AND started>=:ended AND kind<>'backoff'"
@@ -184,7 +184,7 @@ def _has_continued(db: Connection, seq: int, wait: WaitRecord) -> bool:
 
 
 def _unrecorded_cause(db: Connection, seq: int, letter: DeadRow) -> list[WaitRecord]:
-    """Return the wait to reopen if the job died in it, or if a 0.3.0 worker ran the job."""
+    """Return the wait to reopen if the job died in it, or for stored data of 0.3.0."""
     last = workflows.last_wait(db, seq)
     if last is None or last.state == "interrupted":
         return []

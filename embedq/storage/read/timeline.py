@@ -16,7 +16,7 @@ from embedq.storage.read.jobs import JOB_GROUP, JobRecord
 from embedq.storage.read.journal import CleanupState
 from embedq.storage.read.workflows import Winner
 
-EntryKind = Literal["step", "gather", "signal", "sleep"]
+EntryKind = Literal["step", "gather", "first", "signal", "sleep"]
 
 #: A timeline has the latest entries, and a few earlier ones that did not succeed.
 LATEST_ENTRIES: Final = 100
@@ -64,8 +64,8 @@ class EntryRecord(msgspec.Struct):
     #: How many children a gather has, and how many have succeeded and failed.
     counts: tuple[int, int, int] | None = None
     children: list[ChildRecord] = []
-    #: Not None for `first`. Its kind is "gather", which earlier releases can decode.
-    signals: list[str] | None = None
+    #: The signals that can end a `first`.
+    signals: list[str] = []
     winner: Winner | None = None
     abandoned: bool = False
 
@@ -140,9 +140,11 @@ def _waits(db: Connection, values: dict[str, int]) -> list[_Ordered]:
     for *columns, steps in rows:
         wait = workflows.wait_record(columns)
         times = (wait.started, wait.finished, wait.deadline)
-        entry = EntryRecord(wait.kind, wait.name, wait.state, *times)
+        kind: EntryKind = wait.kind if wait.signals is None else "first"
+        entry = EntryRecord(kind, wait.name, wait.state, *times)
         entry.counts = (wait.total, wait.succeeded, wait.failed) if wait.kind == "gather" else None
-        entry.signals, entry.winner, entry.abandoned = wait.signals, wait.winner, wait.abandoned
+        entry.signals = wait.signals or []
+        entry.winner, entry.abandoned = wait.winner, wait.abandoned
         found.append((wait.started, steps or 0, wait.id, entry))
     return found
 

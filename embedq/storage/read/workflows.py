@@ -75,7 +75,7 @@ class WaitRecord(msgspec.Struct):
     value: bytes | None = None
     #: Whether a sleep precedes the retry of a step.
     is_backoff: bool = False
-    #: Not None for `first`. Its kind is "gather", which earlier releases can decode.
+    #: Not None for `first`. In stored data, a `first` has the kind "gather".
     signals: list[str] | None = None
     winner: Winner | None = None
     turn: int | None = None
@@ -117,7 +117,7 @@ class ChildFailure(msgspec.Struct, frozen=True):
     state: Literal["failed", "cancelled"]
     reason: str = ""
     error: ErrorInfo | None = None
-    #: The seq that the child had before its redrives. Release 0.3.0 did not store it.
+    #: The seq that the child had before its redrives. Stored data of 0.3.0 lacks it.
     first_seq: int | None = None
 
 
