@@ -182,13 +182,3 @@ class Batch(Sequence[T_co], Generic[T_co]):
                 dispositions[index] = RELEASED
             elif not isinstance(settled or dispositions[index], Ack):
                 failed_keys.add(key)
-
-    # Compatibility alias (0.1.0).
-    def endings(
-        self,
-        cases: Sequence[AttemptInfo],
-        judge: OutcomePolicy,
-        rest: Callable[[int], Disposition],
-    ) -> list[Disposition]:
-        """Alias of `dispositions`."""
-        return self.dispositions(cases, judge, rest)

@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.features import Feature
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import REPORT_INTERVAL_S
 from embedq.errors import EmbedqError
@@ -58,7 +57,7 @@ class MetricsReporter:
                 if increment.restarts or any(increment.wait.counts + increment.run.counts):
                     increments.append(increment)
                     self._consumers[index] = (live, reported.combine(increment))
-        if increments and self._backend.supports(Feature.MONITORING):
+        if increments:
             # If the host is gone, the next one starts from zero.
             with suppress(EmbedqError):
                 self._backend.admin.report_metrics(increments)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from msgspec.structs import replace
 
-from embedq.broker.features import Feature
 from embedq.broker.redaction import Redact
 from embedq.errors import DuplicateConsumer, EmbedqError, InvalidOption
 from embedq.limits import LIMITS, Limits
@@ -161,8 +160,6 @@ def _fairness_problem(backend: Backend, spec: ConsumerSpec) -> str | None:
     applied = backend.admin.limits(spec.queue, spec.group) if fair else ()
     if fair <= {each.scope for each in applied if each.fair}:
         return None
-    if not backend.supports(Feature.FAIRNESS):
-        return "the host runs an older release; upgrade every process that can become the host"
     return "a worker without fair=True has started; declare it in every worker and restart one"
 
 

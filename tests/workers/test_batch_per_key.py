@@ -6,7 +6,6 @@ from dataclasses import dataclass
 import pytest
 
 from embedq import Batch, Broker, InvalidOption, Message, RetryPolicy
-from embedq.broker.features import Feature
 from embedq.message import draft
 from embedq.testing import Sandbox
 from tests.polling import wait_until
@@ -128,19 +127,13 @@ def test_sandbox_has_the_same_batches():
         assert seen == [[0, 1, 2], [3]]
 
 
-@pytest.mark.parametrize("cause", ["older version", "rate"])
-def test_one_message_per_key_with_one_warning(env, monkeypatch, caplog, cause):
-    if cause == "older version":
-        supports = env.backend.supports
-        monkeypatch.setattr(
-            env.backend, "supports", lambda each: each != Feature.BATCH_PER_KEY and supports(each)
-        )
+def test_rate_allows_one_message_per_key_with_one_warning(env, caplog):
     put(env, range(3))
-    consume(env, batch=9, batch_per_key=9, rate="100/s" if cause == "rate" else None)
+    consume(env, batch=9, batch_per_key=9, rate="100/s")
     wait_until(env.drained)
     assert env.seen == [[0], [1], [2]]
     (warning,) = (text for text in caplog.messages if "one message per ordering key" in text)
-    assert cause in warning
+    assert "because it has a rate" in warning
 
 
 @pytest.mark.parametrize("options", [{"batch_per_key": 2}, {"batch": 2, "batch_per_key": 0}])

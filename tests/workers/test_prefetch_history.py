@@ -3,7 +3,6 @@
 import pytest
 
 from embedq import Delivery, Reject, RetryPolicy
-from embedq.broker.features import Feature
 from embedq.ipc.progress.times import TimesFile
 from tests.workers.prefetching import BLOCKED, TOTAL, consumer, deterministic_sizes, env
 
@@ -67,10 +66,3 @@ def test_outcome_is_committed_at_once_if_its_times_cannot_be_saved(consumer, mon
     monkeypatch.setattr(TimesFile, "_create", disk_full)
     consumer.start_prefetched()
     assert consumer.leased[BLOCKED][0] == BLOCKED
-
-
-@pytest.mark.parametrize("env", ["client"], indirect=True)
-def test_client_of_an_older_host_does_not_prefetch(env, consumer):
-    env.backend._connection.features -= {Feature.HANDLER_TIMES}
-    consumer.start()
-    assert consumer.most_leased == 1

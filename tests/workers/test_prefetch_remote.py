@@ -8,7 +8,6 @@ import pytest
 
 from embedq import Delivery
 from embedq.broker.dispositions import UNSTARTED
-from embedq.broker.features import Feature
 from embedq.ipc import protocol
 from embedq.ipc.client.handles import RemoteLease
 from embedq.ipc.host import permits
@@ -145,12 +144,6 @@ def test_claims_of_withheld_messages_become_rare(env, consumer, monkeypatch, eve
 def test_client_does_not_prefetch_by_default(consumer):
     consumer.start(prefetch=None)
     assert consumer.finish() == list(range(TOTAL))
-    assert consumer.most_leased == 1
-
-
-def test_client_of_an_older_host_does_not_prefetch(env, consumer):
-    env.backend._connection.features -= {Feature.REMOTE_PREFETCH}
-    consumer.start()
     assert consumer.most_leased == 1
 
 

@@ -13,7 +13,6 @@ from embedq.events import Notice
 from embedq.platform.processes import host_name
 from embedq.workers.worker_handle import WorkerHandle
 from tests.cli.conftest import Command
-from tests.jobs.hosts import released
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.workers.displays import displays, summary
@@ -72,22 +71,6 @@ def test_stuck_job_is_listed_until_it_returns(location, role, pool):
         assert summary(broker, "download", "stuck_handlers") == (1, ["Stuck"])
         finish.set()
         wait_until(lambda: not any(each.stuck or each.stuck_jobs for each in broker.workers()))
-
-
-@pytest.mark.slow
-def test_released_host_relays_the_number_of_stuck_jobs(path, release_envs):
-    finish = threading.Event()
-    with released(path, release_envs["0.4.0"]), ExitStack() as stack:
-        broker = Broker(path, role="client")
-        job = declare_stuck_job(broker, "thread", finish)
-        stack.enter_context(broker)
-        stack.callback(finish.set)
-        job.enqueue()
-        (worker,) = wait_until(lambda: [each for each in broker.workers() if each.stuck])
-        assert (worker.stuck_jobs, worker.start_failures) == ([], [])
-        assert "1 stuck" in Command(path).ok("workers")
-        groups = Command(path).json("stats", "download")["queues"][0]["groups"]
-        assert [each["failing"] for each in groups] == [False]
 
 
 POOL = """
