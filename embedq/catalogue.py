@@ -489,5 +489,3 @@ FIELDS: Final[Mapping[str, str]] = {
     "cut": "clients disconnected after the grace period",
     "name": "user name sent by the client",
 }
-
-WORDS_OF_OTHERS: Final = REDACTED_FIELDS  # Compatibility alias (0.1.0).

@@ -176,8 +176,6 @@ class ListenerService(ServiceFactory):
             if listener.inner is not None:
                 listener.inner.end_grace_period()
 
-    hurry = end_grace_period  # Compatibility alias (0.1.0).
-
 
 class BrokerListener:
     """A network listener, returned by `Broker.listen`.
@@ -255,8 +253,6 @@ class BrokerListener:
     def check_timeouts(self) -> None:
         """Check connection timeouts now, instead of at the next check (twice per second)."""
         self._running().check_timeouts()
-
-    look = check_timeouts  # Compatibility alias (0.1.0).
 
     def close(self, grace: float = GRACE_S) -> None:
         """Stop accepting connections and disconnect the clients.

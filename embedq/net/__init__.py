@@ -16,15 +16,9 @@ from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.support.log_records import install_record_defaults as _install_record_defaults
 
-DONE = ACK  # Compatibility alias (0.1.0).
-Done = Ack  # Compatibility alias (0.1.0).
-Failed = Nack  # Compatibility alias (0.1.0).
-Ending = Disposition  # Compatibility alias (0.1.0).
-
 __all__ = [
     "ACK",
     "ANYBODY",
-    "DONE",
     "NET_LIMITS",
     "RELEASED",
     "TLS",
@@ -36,9 +30,6 @@ __all__ = [
     "Credentials",
     "Delivery",
     "Disposition",
-    "Done",
-    "Ending",
-    "Failed",
     "Identity",
     "Nack",
     "NetLimits",

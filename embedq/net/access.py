@@ -12,11 +12,9 @@ from typing import Any, Protocol, TypeVar
 from embedq.broker.admin import Admin
 from embedq.broker.backend import GroupHandle, QueueHandle
 from embedq.broker.dispositions import ACK, Disposition, Rejected, Released
-from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, HostGone, LimitExceeded, NotAllowed, QueueFull
 from embedq.message import Draft, Receipt
 from embedq.net.auth import Identity
-from embedq.net.compat import AliasOverrides
 from embedq.net.dispatch import (
     Delivery,
     SettleCallback,
@@ -91,7 +89,7 @@ T = TypeVar("T")
 _MESSAGE_OVERHEAD_BYTES = 64
 
 
-class Access(AliasOverrides):
+class Access:
     """The broker API of a connection (`connection.broker`) or a listener (`site.broker`).
 
     No method blocks. Each passes its result, or an `EmbedqError`, to the `then` callback. The
@@ -100,15 +98,17 @@ class Access(AliasOverrides):
     Args:
         network: The listener event loop.
         owner: The connection or listener.
-        making: The queue creator of a listener's own access. If given, per-connection limits do
-            not apply.
+        queue_creator: The queue creator of a listener's own access. If given, per-connection
+            limits do not apply.
     """
 
-    def __init__(self, network: Network, owner: Owner, making: QueueCreator | None = None) -> None:
+    def __init__(
+        self, network: Network, owner: Owner, queue_creator: QueueCreator | None = None
+    ) -> None:
         self._network = network
         self._owner = owner
-        self._is_shared = making is not None
-        self._queue_creator = making or owner.queue_creator
+        self._is_shared = queue_creator is not None
+        self._queue_creator = queue_creator or owner.queue_creator
         self.held: set[Delivery] = set()
         self.subscriptions: set[Subscription] = set()
         #: Operations in flight, the puts among them, and the size of those puts.
@@ -212,16 +212,6 @@ class Access(AliasOverrides):
                 placeholder.set_result(None)
 
         network.names.queue(queue, found, create=creator)
-
-    @property
-    def has_unlimited_default(self) -> bool:
-        """Whether the host understands the headers `UNLIMITED_BY_DEFAULT`."""
-        return self._network.backend.supports(Feature.UNLIMITED_DEFAULT)
-
-    @property
-    def has_four_attempts_default(self) -> bool:
-        """Whether the host understands the headers `FOUR_ATTEMPTS_BY_DEFAULT`."""
-        return self._network.backend.supports(Feature.ATTEMPT_LIMITS)
 
     def should_retry(self, error: EmbedqError) -> bool:
         """Return whether to retry a failed put, and count it if so."""
@@ -580,12 +570,6 @@ class Access(AliasOverrides):
         self._owner = _ClosedOwner(self._network.null_creator)
         if not self.retries_puts:
             self._network.puts.cancel_blocked(self)
-
-    office = admin  # Compatibility alias (0.1.0).
-    room = capacity  # Compatibility alias (0.1.0).
-    is_clogged = is_backpressured  # Compatibility alias (0.1.0).
-    hand = dispatch  # Compatibility alias (0.1.0).
-    unclogged = wake_dispatchers  # Compatibility alias (0.1.0).
 
 
 def _settle_unheld(admin: Admin, queue: str, group: str, seq: int, ending: Disposition) -> None:

@@ -22,7 +22,6 @@ from embedq.broker.successors import KeyHead
 from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
 from embedq.headers import decode_headers
 from embedq.message import ErrorInfo, default_attempts
-from embedq.net.compat import AliasOverrides
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import WaitBudget
 
@@ -80,7 +79,7 @@ class DispatcherContext(Protocol):
         """Drop the dispatcher of a removed group."""
 
 
-class Delivery(AliasOverrides):
+class Delivery:
     """A message leased to a network client. The lease is renewed until it is settled."""
 
     __slots__ = ("dispatcher", "holder", "is_settled", "lease", "subscription")
@@ -239,9 +238,6 @@ class Delivery(AliasOverrides):
         """
         self.settle(ACK if gone else RELEASED)
 
-    left = auto_ack  # Compatibility alias (0.1.0).
-    let_go = detach  # Compatibility alias (0.1.0).
-
 
 TakeResult = list[Delivery] | EmbedqError
 
@@ -271,7 +267,7 @@ _INITIAL_CLAIM, _MAX_CLAIM = 16, 256
 _SHRINK_ABOVE_BYTES, _GROW_BELOW_BYTES = 4 << 20, 1 << 20
 
 
-class Subscription(AliasOverrides):
+class Subscription:
     """A client's subscription to a consumer group, as returned by `Access.subscribe`."""
 
     def __init__(
@@ -374,10 +370,6 @@ class Subscription(AliasOverrides):
         if self._credit is not None:
             self._credit -= 1
 
-    give = run_deliver  # Compatibility alias (0.1.0).
-    took = track  # Compatibility alias (0.1.0).
-    forget = clear_callbacks  # Compatibility alias (0.1.0).
-
 
 def _ignore(delivery: Delivery) -> None:
     """Replace the `deliver` callback of a closed connection."""
@@ -449,7 +441,7 @@ class Dispatcher:
                 claim, group.queue.name, group.name, heads, take.limit
             )
         except Exception as error:  # noqa: BLE001
-            # A 0.1.0 host lacks the method. Ordinary claims still work, or report the error.
+            # Successors are optional. The next ordinary claim reports a lasting error.
             as_error(error)
             claimed = []
         deliveries = []

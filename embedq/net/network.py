@@ -99,7 +99,6 @@ class Network:
         self.backend = backend
         #: Returns the event loop of the application's async handlers. Thread-safe.
         self.handler_loop = handler_loop or (lambda: self.loop)
-        self.desk = backend  # Compatibility alias (0.1.0).
         #: Used for closed connections, which must not create queues.
         self.null_creator = QueueCreator(backend, 0)
         self.monotonic = backend.monotonic

@@ -8,7 +8,6 @@ from typing import Any, cast
 
 from embedq.broker.admin import Admin
 from embedq.broker.backend import Backend, GroupHandle, QueueHandle
-from embedq.broker.features import Feature
 from embedq.errors import EmbedqError, LimitExceeded, QueueNotFound
 from embedq.net.errors import log_callback_error, result_or_error
 from embedq.support.locks import new_lock
@@ -31,9 +30,7 @@ class QueueCreator:
 
     def declare_defaults(self, name: str, defaults: Mapping[str, object]) -> QueueHandle:
         """Like `declare`, for settings that apply only until the queue is declared otherwise."""
-        if self._backend.supports(Feature.PROTOCOL_DEFAULTS):
-            defaults = {**defaults, "protocol_defaults": True}
-        return self.declare(name, defaults)
+        return self.declare(name, {**defaults, "protocol_defaults": True})
 
     def count(self, name: str) -> None:
         """Count a queue against the limit if it does not exist yet. Raises LimitExceeded.

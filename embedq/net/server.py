@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
-from operator import attrgetter
 from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakSet
 
@@ -24,7 +23,6 @@ from embedq.errors import EmbedqError, StoreFailed, StoreFull
 from embedq.net import sockets
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, LoginRunner
-from embedq.net.compat import AliasOverrides
 from embedq.net.config import AllowList, Endpoint, Options
 from embedq.net.limits import NetLimits
 from embedq.net.network import Network
@@ -107,7 +105,7 @@ class Transport(Protocol):
         """
 
 
-class Connection(AliasOverrides, StreamHandler):
+class Connection(StreamHandler):
     """One client connection. After `Session.lost`, none of its callbacks run.
 
     Attributes:
@@ -504,23 +502,6 @@ class Connection(AliasOverrides, StreamHandler):
             return "idle"
         return None
 
-    is_clogged = is_backpressured  # Compatibility alias (0.1.0).
-    called_back = run_callback  # Compatibility alias (0.1.0).
-    answered = pass_result  # Compatibility alias (0.1.0).
-    gathers = coalesce_writes  # Compatibility alias (0.1.0).
-    hold = pause_reading  # Compatibility alias (0.1.0).
-    unhold = resume_reading  # Compatibility alias (0.1.0).
-    arrived = on_connect  # Compatibility alias (0.1.0).
-    opened = on_ready  # Compatibility alias (0.1.0).
-    came = on_data  # Compatibility alias (0.1.0).
-    ended = on_eof  # Compatibility alias (0.1.0).
-    broken = on_tls_error  # Compatibility alias (0.1.0).
-    moved = on_flushed  # Compatibility alias (0.1.0).
-    gone = on_close  # Compatibility alias (0.1.0).
-    channel = property(attrgetter("stream"))  # Compatibility alias (0.1.0).
-    making = property(attrgetter("queue_creator"))  # Compatibility alias (0.1.0).
-    since = property(attrgetter("connected_at"))  # Compatibility alias (0.1.0).
-
 
 S = TypeVar("S")
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.5
@@ -541,7 +522,7 @@ _LOGGED_ELSEWHERE: Final = frozenset(
 _HEX_DUMP: Final = r" \([0-9a-f]{2}( [0-9a-f]{2})*\)$"
 
 
-class Site(AliasOverrides):
+class Site:
     """One listener, as its transport sees it: sockets, connections, options and counters.
 
     Attributes:
@@ -966,19 +947,3 @@ class Site(AliasOverrides):
             if cause is not None:
                 self.count("overdue", cause)
                 self.disconnect(connection, cause)
-
-    is_clogged = is_backpressured  # Compatibility alias (0.1.0).
-    called_back = run_callback  # Compatibility alias (0.1.0).
-    answered = pass_result  # Compatibility alias (0.1.0).
-    arrived = add_connection  # Compatibility alias (0.1.0).
-    ended = mark_half_closed  # Compatibility alias (0.1.0).
-    left = remove_connection  # Compatibility alias (0.1.0).
-    faulty = report_fault  # Compatibility alias (0.1.0).
-    cut = disconnect  # Compatibility alias (0.1.0).
-    tell = emit  # Compatibility alias (0.1.0).
-    look = check_timeouts  # Compatibility alias (0.1.0).
-    hurry = end_grace_period  # Compatibility alias (0.1.0).
-    asks = requires_auth  # Compatibility alias (0.1.0).
-    close_doors = stop_accepting  # Compatibility alias (0.1.0).
-    making = property(attrgetter("queue_creator"))  # Compatibility alias (0.1.0).
-    place = property(attrgetter("endpoint"))  # Compatibility alias (0.1.0).

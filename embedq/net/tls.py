@@ -36,11 +36,6 @@ class TLS:
     @property
     def requires_client_cert(self) -> bool:
         """Whether clients must present a certificate."""
-        return self.asks  # subclasses may override the older name
-
-    @property
-    def asks(self) -> bool:  # Compatibility alias (0.1.0).
-        """The same as `requires_client_cert`."""
         return self.ca is not None
 
     def context(self) -> ssl.SSLContext:

@@ -29,6 +29,3 @@ def _escaped(character: str) -> str:
     if code < _LATIN:
         return _ESCAPES.get(character, f"\\x{code:02x}")
     return f"\\u{code:04x}" if code < _PLANE else f"\\U{code:08x}"
-
-
-plain = escape_controls  # Compatibility alias (0.1.0).

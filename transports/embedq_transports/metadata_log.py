@@ -18,7 +18,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from embedq.errors import EmbedqError, UnsupportedOption
+from embedq.errors import EmbedqError
 from embedq.message import Draft, Receipt
 from embedq.net import Access, Site
 from embedq.net.errors import as_error
@@ -125,12 +125,7 @@ class MetadataLog(Generic[E]):
     def _exchange(self, site: Site, interests: list[Interest]) -> list[Interest] | None:
         """Report the subscribers, and return those of other processes. This call blocks."""
         admin, session = site.broker.admin, getattr(site.network.backend, "session", 0)
-        with suppress(UnsupportedOption):
-            return admin.exchange_subscribers(site.protocol, session, self._id, interests)
-        with suppress(UnsupportedOption):  # The host runs 0.5.0 or earlier.
-            if sum(each.serves(site.protocol) for each in admin.processes()) > 1:
-                return None
-        return []
+        return admin.exchange_subscribers(site.protocol, session, self._id, interests)
 
     def _apply(self, broker: Access, queues: list[str], records: list[tuple[int, E]]) -> None:
         """Replace the entries, except those whose writes may be newer than `records`."""

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from embedq import Broker, InvalidOption
+from embedq import Broker, EmbedqError
 from embedq.broker.admin import Admin
 from embedq.net import Connection
 from embedq_transports.mmqp import MMQP, polling
@@ -23,12 +23,12 @@ URL = "mmqp://127.0.0.1:0"
 
 @pytest.fixture
 def no_successors(monkeypatch):
-    """Behave like a 0.1.0 host, so that each message of a group is sent as its own part."""
+    """Make claims of successors fail, so that each message of a group is sent as its own part."""
 
-    def unknown(*_):
-        raise InvalidOption("unknown method")
+    def fail(*_):
+        raise EmbedqError("the request failed")
 
-    monkeypatch.setattr(Admin, "claim_successors", unknown)
+    monkeypatch.setattr(Admin, "claim_successors", fail)
 
 
 def stalled_poll(address):

@@ -7,8 +7,6 @@ from contextlib import ExitStack, closing
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.broker.engine import Engine
-from embedq.broker.features import Feature
 from tests.interop.phpmq_client import PhpmqClient
 from tests.polling import wait_until
 
@@ -50,9 +48,8 @@ def test_stored_limit_of_the_queue_applies(path, application, limit):
         assert queue.stats().dead == (limit is not None)
 
 
-def test_message_for_an_earlier_host_has_its_own_unlimited_attempts(path, monkeypatch):
-    monkeypatch.setattr(Engine, "supports", lambda _, each: each is not Feature.UNLIMITED_DEFAULT)
-    publish(path)
+def test_unlimited_attempts_of_the_listener_override_the_limit_of_the_queue(path):
+    publish(path, url=URL + "?attempts=0")
     with Broker(path) as broker:
         assert broker.queue("q", max_attempts=2).get(timeout=60).max_attempts is None
 

@@ -197,8 +197,6 @@ class PhpmqSession(Session):
     def _publish(self, event: Publish) -> None:
         expires = self._broker.now_ms() + event.ttl * 1000 if event.ttl else None
         attempts = self._config.attempts
-        if attempts is None and not self._broker.has_unlimited_default:
-            attempts = 0
         headers = UNLIMITED_BY_DEFAULT if attempts is None else None
         draft = Draft(event.content, headers=headers, expires_at_ms=expires, max_attempts=attempts)
         name = from_wire(event.queue)

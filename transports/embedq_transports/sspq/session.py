@@ -133,7 +133,7 @@ class SspqSession(Session):
         is_default = forced is None and packet.retries == USUAL_RETRIES
         if is_default and _is_call(packet.payload):
             message = draft(packet.payload)
-        elif is_default and self._connection.broker.has_four_attempts_default:
+        elif is_default:
             message = replace(draft(packet.payload), headers=FOUR_ATTEMPTS_BY_DEFAULT)
         else:
             limit = attempts_allowed(packet.retries if forced is None else forced)

@@ -28,9 +28,6 @@ def normalize(frame: Frame, client_id: bytes) -> Frame:
     )
 
 
-admitted = normalize  # Compatibility alias (0.1.0).
-
-
 def relayed(frame: Frame) -> Frame | None:
     """Return the frame with its TTL decremented, or None if the TTL is exhausted."""
     return replace(frame, ttl=frame.ttl - 1) if frame.ttl > 1 else None

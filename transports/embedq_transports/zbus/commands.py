@@ -473,7 +473,7 @@ class CreateCommand:
             settings = self._settings()
             policy = self._creator.declare_defaults(self._queue, settings).policy
             if not settings and policy.when_full == "drop_oldest":
-                # A `memory` queue of an earlier release was removed, and its bound remains.
+                # Stored data: a removed `memory` queue of an earlier release has kept its bound.
                 admin.declare(self._queue, {"max_length": None})
         if self._offset is not None and self._offset >= 0 and self._checksum is not None:
             found = admin.peek(self._queue, 1, self._offset - 1)

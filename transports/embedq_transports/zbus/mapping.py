@@ -38,7 +38,7 @@ _NOT_STORED: Final = TRANSPORT_HEADERS | {
     "target",
     "window",
 }
-#: Releases up to 0.5.0 stored the credentials of zbus publishers.
+#: Messages that releases up to 0.5.0 have stored contain the credentials of zbus publishers.
 _NOT_DELIVERED: Final = _NOT_STORED | CREDENTIAL_HEADERS
 
 

@@ -23,7 +23,7 @@ def stored_position(admin: Admin, queue: str, group: str) -> int:
     try:
         return admin.position(queue, group)
     except EmbedqError:
-        return 0  # The group was just removed, or the host runs 0.1.0, which lacks this call.
+        return 0  # The group was just removed.
 
 
 @dataclass(eq=False, repr=False)
@@ -110,6 +110,5 @@ class Seek:
                 f"stored; set retain on queue {queue!r} to keep consumed messages",
                 argument="offset",
             )
-        # A position of 0 is a 0.1.0 host, which can only move forward.
-        if first and not self.is_new and stored_position(admin, queue, self._group):
+        if first and not self.is_new:
             admin.seek(queue, self._group, first[0].seq)

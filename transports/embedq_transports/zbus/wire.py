@@ -59,12 +59,11 @@ class ServerWire:
         limits: ZbusLimits = ZBUS_LIMITS,
         *,
         origin_policy: OriginPolicy | None = None,
-        visitors: OriginPolicy | None = None,  # Compatibility alias (0.1.0).
         keep_raw: bool = False,
         extra: ExtraHeaders = lambda _origin: {},
     ) -> None:
         self._limits = limits
-        self._origin_policy = origin_policy or visitors
+        self._origin_policy = origin_policy
         self._keep_raw = keep_raw
         self._extra = extra
         self._http: HttpReader | None = HttpReader(limits)
@@ -109,8 +108,6 @@ class ServerWire:
         if self._http is not None:
             self._http.close()
         self._http = self._frames = None
-
-    forget = close  # Compatibility alias (0.1.0).
 
     def _feed_http(self, data: bytes, events: list[Event]) -> bytes:
         reader = self._http
