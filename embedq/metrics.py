@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import shutil
 import sys
@@ -17,7 +18,7 @@ from embedq.access.observer import NO_RESPONSE, TIMEOUT_S, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
-from embedq.errors import EmbedqError, MissingExtra, invalid_value
+from embedq.errors import EmbedqError, MissingExtra, WrongVersion, invalid_value
 from embedq.support.extras import install_hint
 
 try:
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 __all__ = ["Collector", "render"]
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_log = logging.getLogger("embedq")
 _GROUP_LABELS: Final = ("queue", "group")
 # (metric name, statistics attribute, help text)
 _QUEUE_GAUGES: Final = (
@@ -98,6 +100,8 @@ class Collector:
             hint = "use letters, digits and underscores, such as 'embedq_mail'"
             raise invalid_value("prefix", prefix, "a valid metric name", hint)
         self._prefix = prefix
+        #: The message of the latest WrongVersion, by path, so that each is logged once.
+        self._logged_refusals: dict[str, str] = {}
         self._brokers: list[tuple[str | None, Broker]] = (
             [(str(name), each) for name, each in broker.items()]
             if isinstance(broker, Mapping)
@@ -167,19 +171,27 @@ class Collector:
         try:
             # A permanent connection would keep a sidecar running after its application stops.
             with closing(Observer("metrics", TIMEOUT_S)) as observer:
-                backend, stats = _host_stats(broker, observer)
+                backend, stats = self._host_stats(broker, observer)
                 stats = stats or detached_view(holder.path).without_host().stats()
                 return list(_Scrape(backend, holder.path, stats).collect())
         except EmbedqError:
             return [_up(healthy=False)]
 
-
-def _host_stats(broker: Broker, observer: Observer) -> tuple[Backend | None, BrokerStats | None]:
-    """Return the host and its statistics, unless it is missing or does not respond."""
-    with suppress(*NO_RESPONSE):
-        if (backend := broker.holder.running_host(observer)) is not None:
-            return backend, backend.admin.stats()
-    return None, None
+    def _host_stats(
+        self, broker: Broker, observer: Observer
+    ) -> tuple[Backend | None, BrokerStats | None]:
+        """Return the host and its statistics, unless it is missing or cannot be asked."""
+        try:
+            if (backend := broker.holder.running_host(observer)) is not None:
+                return backend, backend.admin.stats()
+        except NO_RESPONSE:
+            pass
+        except WrongVersion as error:
+            path = broker.holder.path
+            if self._logged_refusals.get(path) != error.message:
+                self._logged_refusals[path] = error.message
+                _log.warning("the metrics of %s lack the figures of its host: %s", path, error)
+        return None, None
 
 
 def _database(broker: Broker) -> object:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from embedq.access.host_view import HostView
 from embedq.access.observer import NO_RESPONSE, Connect
 from embedq.access.queries import StoreQueries
-from embedq.errors import GroupNotFound, QueueNotFound, StorageError
+from embedq.errors import GroupNotFound, QueueNotFound, StorageError, WrongVersion
 from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.ownership import find_owner
@@ -103,7 +103,10 @@ class StoreView(StoreQueries):
     # The host
 
     def host(self) -> AbstractContextManager[Backend | None]:
-        """Provide the running host, or None. Raises an error of `NO_RESPONSE` if it is frozen."""
+        """Provide the running host, or None.
+
+        Raises an error of `NO_RESPONSE` if it is frozen, or WrongVersion for another release.
+        """
         return (self._require or self.optional_host)()
 
     @contextmanager
@@ -114,7 +117,7 @@ class StoreView(StoreQueries):
         try:
             with self._connect() as host:
                 yield host
-        except NO_RESPONSE as error:
+        except (*NO_RESPONSE, WrongVersion) as error:
             self._connect_error = self.host_error = error
             raise
 

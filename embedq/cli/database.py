@@ -15,7 +15,7 @@ from embedq.access.location import Location, locate
 from embedq.cli.options import GlobalOptions
 from embedq.cli.output import Progress, note
 from embedq.clock import Clock, SystemClock
-from embedq.errors import InvalidOption, QueueNotFound
+from embedq.errors import InvalidOption, QueueNotFound, WrongVersion
 from embedq.support.database_url import without_credentials
 
 if TYPE_CHECKING:
@@ -198,14 +198,16 @@ def open_reader(common: GlobalOptions) -> View:
 
 
 def _warn_of_stored_answers(common: GlobalOptions, view: View) -> None:
-    if view.host_error is not None:
-        cause = str(view.host_error).partition("\n")[0]
-        note(
-            f"warning: the host cannot be asked ({cause}), so this is the stored state, which "
-            "shows prefetched messages as running and lacks the latest statistics; run "
-            "`embedq doctor`",
-            as_json=common.json,
-        )
+    error = view.host_error
+    if error is None:
+        return
+    cause = str(error).partition("\n")[0]
+    remedy = error.hint if isinstance(error, WrongVersion) else "run `embedq doctor`"
+    note(
+        f"warning: the host cannot be asked ({cause}), so this is the stored state, which "
+        f"shows prefetched messages as running and lacks the latest statistics; {remedy}",
+        as_json=common.json,
+    )
 
 
 @contextmanager

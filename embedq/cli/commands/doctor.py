@@ -32,6 +32,7 @@ from embedq.errors import (
     NotAnEmbedqFile,
     SchemaTooNew,
     StoreCorrupt,
+    WrongVersion,
 )
 from embedq.ipc.diagnosis import responds, unresponsive_host
 from embedq.ipc.runtime_dir import find_host
@@ -298,6 +299,19 @@ def _check_live_host(path: Path, owner: Owner | None) -> Iterator[Finding]:
     elif (host := find_host(path)) is not None and not responds(host) and find_host(path) == host:
         error = unresponsive_host(host)
         yield Finding(Severity.WARNING, error.message, error.hint or "")
+    elif host is not None:
+        yield from _check_release(path)
+
+
+def _check_release(path: Path) -> Iterator[Finding]:
+    """Report a host of another release."""
+    try:
+        with observe_host(str(path)):
+            return
+    except WrongVersion as error:
+        yield Finding(Severity.WARNING, error.message, error.hint or "")
+    except (EmbedqError, OSError):
+        return  # a user who may read the database need not have access to the host
 
 
 def _check_last_host(path: Path, owner: Owner | None, facts: Facts) -> Iterator[Finding]:
@@ -410,7 +424,7 @@ def _check_jobs(view: StoreView, *, alive: bool) -> Iterator[Finding]:
         with view.host() as host:
             processes = [] if host is None else host.admin.processes()
     except EmbedqError:
-        return  # another check reports a host that does not respond
+        return  # another check reports a host that does not respond, or runs another release
     if alive and host is None:  # it accepts no connections
         return
     yield from check_workers(processes)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from embedq.access.view import StoreView
 from embedq.cli.formatting import size
-from embedq.errors import NoHost
+from embedq.errors import EmbedqError, NoHost, WrongVersion
 from embedq.ipc.published_host import why_no_host
 from embedq.ipc.routes import DATABASE
 from embedq.ipc.runtime_dir import find_host
@@ -24,13 +24,14 @@ def check_postgres(
     yield from report.findings
     if not has_host:
         return
-    if (problem := why_no_host(view.store.path)).details.get("unbound"):
+    problem: EmbedqError = why_no_host(view.store.path)
+    if problem.details.get("unbound"):
         raise problem
     try:
         with view.host() as backend:
             host = None if backend is None else find_host(view.store.path)
             route = getattr(backend, "route", "")
-    except NoHost as error:
+    except (NoHost, WrongVersion) as error:
         problem = error
     else:
         if host is not None:

@@ -9,7 +9,7 @@ from starlette.responses import PlainTextResponse, Response
 
 from embedq.access.observer import NO_RESPONSE
 from embedq.broker.monitoring.running import ProcessActivity
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, WrongVersion
 from embedq.metrics import render
 from embedq.web.context import Context
 
@@ -29,6 +29,8 @@ def metrics(context: Context) -> Response:
     path = context.source.path
     try:
         snapshot = context.snapshot
+    except WrongVersion:  # `embedq_up` is 0, and the pages and /healthz have the cause
+        body, content_type = render(None, path, context.source.store().stats())
     except EmbedqError:
         if not context.source.location.is_postgres:
             raise
@@ -39,16 +41,29 @@ def metrics(context: Context) -> Response:
 
 
 def health(context: Context) -> Response:
-    """Respond with 200 or 503. Only authenticated clients are told the cause."""
+    """Respond with 200 or 503. Only authenticated clients are told the cause.
+
+    A broker that waits for a host of another release to exit is healthy, because a rolling
+    deployment stops that host only after the new processes are ready.
+    """
+    starts_host = False
     try:
         starts_host = context.source.starts_host  # first, because the broker may open meanwhile
         snapshot = context.snapshot
         problem = snapshot.failure
         if snapshot.backend is None and (snapshot.unresponsive or not starts_host):
             problem = f"the host is not {'responding' if snapshot.unresponsive else 'running'}"
+    except WrongVersion as error:
+        problem = f"{error.message}; {error.hint}"
+        if starts_host or context.source.is_started:
+            return PlainTextResponse(f"ok{_details(context, problem)}\n")
     except EmbedqError as error:
         problem = error.message
     if not problem:
         return PlainTextResponse("ok\n")
-    details = f": {context.redact(problem)}" if context.authenticated else ""
-    return PlainTextResponse(f"unhealthy{details}\n", HTTPStatus.SERVICE_UNAVAILABLE)
+    text = f"unhealthy{_details(context, problem)}\n"
+    return PlainTextResponse(text, HTTPStatus.SERVICE_UNAVAILABLE)
+
+
+def _details(context: Context, problem: str) -> str:
+    return f": {context.redact(problem)}" if context.authenticated else ""
