@@ -78,11 +78,12 @@ class AdvanceOffsetTask(Task):
 
 
 def register_offset_group(
-    engine: Core, queue: str, group: str, start: str, max_hold_s: float | None, after: int = 0
+    engine: Core, queue: str, group: str, start: int | str, max_hold_s: float | None
 ) -> int:
     """Create or update an offset group and return its id. See `Admin.feed_register`."""
     state = get_queue(engine, queue)
     check_group_name(group)
+    start, after = ("beginning", start) if isinstance(start, int) else (start, 0)
     check_start(start, ("beginning", "end"))
     hold_ms = 0 if max_hold_s is None else max(1, round(max_hold_s * 1000))
     existing = find_group(state, group)

@@ -198,7 +198,6 @@ class Redactor:
             progress=progress and replace(progress, message=hide.text(progress.message)),
             steps=[(hide.text(name), at) for name, at in record.steps],
             result=record.result and hide._json(record.result),  # noqa: SLF001
-            wait=record.wait and hide._wait(record.wait),  # noqa: SLF001
             waits=[hide._wait(each) for each in record.waits],  # noqa: SLF001
             winners={
                 at: hide.text(key) if isinstance(key, str) else key

@@ -183,8 +183,7 @@ RECORDED = {
 #: These declare what a running process needs, or report its state. The last call prevails.
 DECLARATIONS = {
     "declare_group": lambda _: ["orders", "audit", "auto"],
-    "feed_register": lambda _: ["orders", "spark"],
-    "feed_register_after": lambda r: ["orders", "spark", r.put(), None],
+    "feed_register": lambda r: ["orders", "spark", r.put(), None],
     "group": lambda _: ["orders", "audit", "end"],
     "job_register": lambda _: ["orders"],
     "job_save_failure_handlers": lambda _: [
@@ -215,9 +214,7 @@ KEYED = {
     "put_through": lambda _: ["orders", "task", 0, CHUNK],
     "schedule_run_due": lambda r: scheduled(r) and [],
     "schedule_tick": lambda r: [declared(r), 2, None, False],
-    "stage_publish": lambda r: staged(r) or BATCH,
-    "stage_publish_origin": lambda r: staged(r) or [*BATCH, "error", None, "origin"],
-    "stage_publish_query": lambda r: staged(r) or [*BATCH, "error", "query"],
+    "stage_publish": lambda r: staged(r) or [*BATCH, "error", "query", "origin"],
     "stage_put": lambda _: ["orders", "sink", "task", 0, CHUNK],
 }
 #: Only the holder of a lease can make these, so no other process changes the same rows.

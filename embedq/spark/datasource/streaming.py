@@ -304,8 +304,4 @@ def create_stream_reader(options: ReadOptions, schema: StructType) -> DataSource
 
 def _register_group(admin: Admin, queue: str, options: ReadOptions, start: int | str) -> None:
     """Create the query's group at the "beginning", at the "end" or after a seq."""
-    group = cast("str", options.group)
-    if isinstance(start, str):
-        admin.feed_register(queue, group, start, options.max_hold_s)
-    else:
-        admin.feed_register_after(queue, group, start, options.max_hold_s)
+    admin.feed_register(queue, cast("str", options.group), start, options.max_hold_s)

@@ -459,7 +459,7 @@ class Sink:
         )
 
         def publish(older: str) -> Published:
-            return admin.stage_publish_origin(
+            return admin.stage_publish(
                 options.queue, sink, batch, parts, older, query, origin.encode()
             )
 

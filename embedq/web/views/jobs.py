@@ -79,7 +79,7 @@ def job_detail(context: Context) -> Response:
     return context.render(
         "job.html",
         job=job_status(shown, reader.ids),
-        why=explain(replace(shown, wait=None, waits=unlisted), reader, hide=context.redact.job),
+        why=explain(replace(shown, waits=unlisted), reader, hide=context.redact.job),
         listed_waits=len(shown.waits) - len(unlisted),
         timeline=timeline,
         axis=time_axis(timeline.entries),
