@@ -395,10 +395,11 @@ class NoHost(StorageError):
 
 
 class WrongVersion(StorageError):
-    """This process and the host use incompatible IPC versions."""
+    """The host runs another release of embedq than this process. The call had no effect."""
 
     code = "wrong_version"
-    hint = "upgrade embedq in the older of the two processes"
+    retryable = True
+    hint = "repeat the call once all processes run the same release"
 
 
 class KeyRefused(StorageError):
@@ -474,9 +475,6 @@ def invalid_value(
     return InvalidOption(
         f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
     )
-
-
-shown = short_repr  # Compatibility alias (0.1.0).
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from embedq.access.location import Location
-from embedq.errors import EmbedqError, StoreInUse
+from embedq.errors import EmbedqError, StoreInUse, WrongVersion
 from embedq.ipc.runtime_dir import find_host
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def _try_connect(path: str, wait_s: float) -> RemoteEngine | None:
     try:
         backend.open(wait_s)
     except EmbedqError as error:
-        if error.retryable:
+        if error.retryable and not isinstance(error, WrongVersion):
             return None
         raise
     return backend

@@ -7,7 +7,7 @@ Modules by subject:
 - Opening a database: `backend`, `runtime`, `roles`, `host`, `client`.
 - Failover: `failover`, `host_preference`.
 - Sidecars: `sidecar`, `sidecar_launcher`, `worker_sidecar`.
-- Start and stop: `lifecycle`, `lifespan`, `backlog`, `failed_exit`.
+- Start and stop: `lifecycle`, `standby`, `lifespan`, `backlog`, `failed_exit`.
 - Waiting for queues and burst mode: `join`, `burst`.
 - Producing messages: `batches`, `named_calls`, `body_sampler`, `outbox`.
 - Background services: `listeners`, `folder_watch`, `process_reporter`.

@@ -16,7 +16,14 @@ from embedq.app.host import Host
 from embedq.app.host_preference import Candidate
 from embedq.app.settings import Settings
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError, ForkedBroker, InvalidOption, NoHost, StoreInUse
+from embedq.errors import (
+    EmbedqError,
+    ForkedBroker,
+    InvalidOption,
+    NoHost,
+    StoreInUse,
+    WrongVersion,
+)
 from embedq.limits import Limits
 from embedq.platform.permissions import ensure_private_folder
 from embedq.platform.processes import is_suspended
@@ -46,6 +53,7 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
     Raises:
         StoreInUse: Another process holds the database and does not accept connections.
         NoHost: This process can only be a client, and there is no host.
+        WrongVersion: The host runs another release.
     """
     reserve_standard_descriptors()
     if settings.location.is_memory:
@@ -72,6 +80,11 @@ def open_node(settings: Settings, clock: Clock | None, limits: Limits) -> Node:
 
 def _backoff() -> Iterator[float]:
     return (min(attempt * _BACKOFF_STEP_S, _BACKOFF_MAX_S) for attempt in range(OPEN_ATTEMPTS))
+
+
+def _may_pass_soon(error: BaseException) -> bool:
+    """Return whether a failed attempt to connect is repeated before the caller gets its error."""
+    return getattr(error, "retryable", False) and not isinstance(error, WrongVersion)
 
 
 class _HostDeadline:
@@ -141,7 +154,7 @@ def _host_or_connect(settings: Settings, clock: Clock | None, limits: Limits) ->
                     endpoint=settings.tcp_endpoint,
                 )
             except EmbedqError as error:
-                if not error.retryable:
+                if not _may_pass_soon(error):
                     raise
                 deadline.check(error)
         time.sleep(delay)
@@ -153,8 +166,10 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
 
     The host's process is also a client, because a host ends whenever its connection does.
     """
+    from embedq.ipc.cipher import require_aes_siv  # noqa: PLC0415
     from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
 
+    require_aes_siv()
     if settings.role == "client":
         # This raises at once if the URL or the server is unsuitable.
         was_held = find_host(settings.path) is not None
@@ -263,7 +278,7 @@ def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits)
         except BaseException as error:
             if started is not None:
                 started.close()
-            if started is not None or not getattr(error, "retryable", False):
+            if started is not None or not _may_pass_soon(error):
                 raise
             deadline.check(error)
         time.sleep(delay)

@@ -28,6 +28,7 @@ from embedq.broker.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 from embedq.events import Events
+from embedq.ipc import same_release
 from embedq.ipc.protocol import error_to_wire
 from embedq.ipc.routes import IN_PROCESS, SOCKET
 from embedq.limits import Limits
@@ -38,6 +39,7 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.log_entries import LogEntry
+from embedq.version import __version__
 
 #: Exit codes.
 CANNOT_START: Final = 70
@@ -56,15 +58,25 @@ _NOTIFY_S: Final = 0.2
 Wakeup = Literal["empty", "lost", "failed", "sigterm", "handover", "stop", "orphaned"]
 
 
-class SidecarConfig(msgspec.Struct, frozen=True):
+class _Launch(msgspec.Struct, frozen=True):
+    """The fields of a `SidecarConfig` that never change.
+
+    The package can be replaced while the parent runs, so the sidecar can be of another release.
+    """
+
+    release: str = same_release.UNNAMED
+    #: A pipe from `pass_to_child`.
+    response_pipe: int = 0
+
+
+class SidecarConfig(_Launch, frozen=True, kw_only=True):
     """The configuration that a sidecar reads from standard input, as one line of JSON."""
 
     path: str
     durability: Literal["full", "normal"]
     limits: Limits
     redact: tuple[str, ...]
-    # The JSON name is fixed: a running 0.1.0 application may start an upgraded sidecar.
-    parent_pid: int = msgspec.field(name="starter")
+    parent_pid: int
     endpoint: str | None = None
     keys: str | None = None
     #: Set if `path` is a PostgreSQL URL. It contains the password.
@@ -73,8 +85,6 @@ class SidecarConfig(msgspec.Struct, frozen=True):
     #: Whether the sidecar stops with its parent, and sends it the records from `log_level` on.
     of_worker: bool = False
     log_level: int = logging.WARNING
-    #: A pipe from `pass_to_child`. An application of an earlier release reads standard output.
-    response_pipe: int | None = None
 
 
 def main() -> int:
@@ -95,15 +105,22 @@ def main() -> int:
     line = sys.stdin.buffer.readline()
     if not line:
         return CANNOT_START  # the parent has exited
-    config = msgspec.json.decode(line, type=SidecarConfig)
-    pipe = inherited_descriptor(config.response_pipe) if config.response_pipe else os.dup(1)
+    launch = msgspec.json.decode(line, type=_Launch)
+    pipe = inherited_descriptor(launch.response_pipe)
     try:
-        sidecar = Sidecar(config, wakeups, pipe)
+        _check_release(launch.release)
+        sidecar = Sidecar(msgspec.json.decode(line, type=SidecarConfig), wakeups, pipe)
     except Exception as error:  # noqa: BLE001 - the parent raises it
         _report_startup(pipe, error_to_wire(0, error))
         return CANNOT_START
     _report_startup(pipe, None)
     return sidecar.serve()
+
+
+def _check_release(parent: str) -> None:
+    """Refuse to become a host that its own parent could not use."""
+    if not same_release.is_own(parent):
+        raise same_release.wrong_version(f"the sidecar process {os.getpid()}", __version__, parent)
 
 
 class _WorkerLog(logging.Handler):

@@ -39,6 +39,7 @@ from embedq.platform.processes import DETACHED, exit_status, python_command
 from embedq.platform.signals import send_signal
 from embedq.storage.disk.lockfile import Owner, owner_of
 from embedq.support.spawning import SPAWN_LOCK
+from embedq.version import __version__
 
 if TYPE_CHECKING:
     from embedq.storage.postgres.election import PublishedHost
@@ -53,6 +54,7 @@ _LOCK_NAME: Final = "sidecar.lock"
 def make_config(settings: Settings, limits: Limits, *, of_worker: bool = False) -> SidecarConfig:
     """Return the sidecar configuration for `settings`, whose paths must be absolute."""
     return SidecarConfig(
+        release=__version__,
         path=settings.path,
         durability=settings.durability,
         limits=limits,

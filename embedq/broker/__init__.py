@@ -15,7 +15,7 @@ Terms used throughout the package:
 Modules by subject:
 
 - The engine and its state: `host`, `engine`, `core`, `state`, `batching`.
-- Interfaces for hosts and clients: `backend`, `admin`, `features`, `aio`, `async_variant`.
+- Interfaces for hosts and clients: `backend`, `admin`, `aio`, `async_variant`.
 - Queues and groups: `registry`, `queue_defaults`, `deletion`, `group_declarations`,
   `group_starts`, `group_removal`, `offsets`.
 - Puts: `put`, `multi_put`, `encoding`, `debounce`, `staging`, `outbox`.

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from embedq.broker.claim import ClaimResult
 from embedq.broker.core import Core
-from embedq.broker.features import Feature
 from embedq.broker.settle import SettlePairs
 from embedq.broker.state import GroupUse, Lease, LivenessCheck, Waiter
 from embedq.events import Events
@@ -124,12 +123,6 @@ class Backend(Protocol):
     @property
     def failure(self) -> Exception | None:
         """The error that has permanently stopped this backend, if any."""
-
-    def supports(self, feature: Feature) -> bool:
-        """Return whether the host has a feature. Never blocks; a failover can change it."""
-
-    def require(self, feature: Feature) -> None:
-        """Raise UnsupportedOption if the host lacks a feature. Blocks only to confirm that."""
 
     def wait_for_job(self, seq: int, timeout: float) -> None:
         """Wait until a job finishes, for at most `timeout` seconds or one minute."""

@@ -19,7 +19,6 @@ from embedq.broker.declared_limits import DeclaredLimits
 from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
-from embedq.broker.features import Feature
 from embedq.broker.jobs.failure_handlers import enqueue_handlers
 from embedq.broker.jobs.resumption import index_resumed
 from embedq.broker.jobs.waiters import JobWaiters
@@ -179,13 +178,6 @@ class Engine:
     def failure(self) -> Exception | None:
         """The error that has stopped the store, unless it was closed normally."""
         return None if isinstance(self.store.stopped, StoreClosed) else self.store.stopped
-
-    def supports(self, feature: Feature) -> bool:
-        """Return True, because a local engine has every feature."""
-        return feature in Feature
-
-    def require(self, feature: Feature) -> None:
-        """Do nothing, because a local engine has every feature."""
 
     def wait_for_job(self, seq: int, timeout: float) -> None:
         """Call `Admin.job_wait`."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 from functools import cache
 from typing import Final
 
-#: The first byte of a payload. The legacy format has none, and starts with a base64 digit.
+from embedq.errors import MissingExtra
+from embedq.support.extras import install_hint
+
+#: The first byte of a payload.
 VERSION: Final = b"\x01"
-LEGACY: Final = b""
 
 
 class AesSiv:
-    """The cipher of the channel that `context` identifies. Check `has_aes_siv` first."""
+    """The cipher of the channel that `context` identifies. Call `require_aes_siv` first."""
 
     def __init__(self, secret: bytes, context: bytes) -> None:
         from cryptography.exceptions import InvalidTag  # noqa: PLC0415
@@ -35,10 +37,14 @@ class AesSiv:
 
 
 @cache
-def has_aes_siv() -> bool:
-    """Import `cryptography`, and return whether it is installed and supports AES-SIV."""
+def require_aes_siv() -> None:
+    """Import `cryptography`. Raises MissingExtra if it is missing or does not support AES-SIV."""
     try:
         AesSiv(bytes(32), b"").encrypt(b"test")
-    except Exception:  # noqa: BLE001  # a build with LibreSSL raises an error of its own
-        return False
-    return True
+    except Exception as error:  # a build with LibreSSL raises an error of its own
+        raise MissingExtra(
+            "a PostgreSQL store needs the package cryptography, with support for AES-SIV, to "
+            f"encrypt the traffic between its processes: {error}",
+            hint=install_hint(["cryptography"]),
+            packages=["cryptography"],
+        ) from error

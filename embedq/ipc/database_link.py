@@ -2,6 +2,8 @@
 
 Every role can listen on a channel and notify it. The channel names are therefore derived from the
 secret in the schema, and each packet is encrypted and authenticated with that secret.
+
+The channels and packets must not change, or the host could not refuse a client of another release.
 """
 
 from __future__ import annotations
@@ -14,8 +16,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from embedq.ipc.cipher import LEGACY, VERSION, AesSiv, has_aes_siv
-from embedq.ipc.legacy_cipher import LegacyCipher
+from embedq.ipc.cipher import VERSION, AesSiv
 from embedq.ipc.protocol import ProtocolError
 from embedq.storage.postgres.notifications import PAYLOAD_BYTES
 
@@ -62,7 +63,6 @@ class Packet(NamedTuple):
         nonce: Chosen by the host for each link, so that a recorded link cannot be replayed.
         position: How much the sender had sent before this packet.
         received: How much the sender has received.
-        cipher: The version of its encryption. None sends it with the preferred one.
     """
 
     kind: int
@@ -71,7 +71,6 @@ class Packet(NamedTuple):
     position: int = 0
     received: int = 0
     data: bytes = b""
-    cipher: bytes | None = None
 
 
 class Channel:
@@ -79,45 +78,25 @@ class Channel:
 
     def __init__(self, secret: bytes, schema: str, epoch: int, client: int = HOST) -> None:
         context = f"route {schema} {epoch} {client}".encode()
-        derived = hashlib.shake_256(secret + context).digest(80)  # as in 0.5.0
-        self.name = f"embedq_{derived[:16].hex()}"
-        #: The ciphers that this process has, by version. The first is preferred.
-        self.ciphers: dict[bytes, AesSiv | LegacyCipher] = {}
-        if has_aes_siv():
-            self.ciphers[VERSION] = AesSiv(secret, context)
-        self.ciphers[LEGACY] = LegacyCipher(derived[16:])
+        self.name = f"embedq_{hashlib.shake_256(secret + context).hexdigest(16)}"
+        self._cipher = AesSiv(secret, context)
 
     def encrypt(self, packet: Packet) -> bytes:
         """Return the payload of a notification."""
-        version = next(iter(self.ciphers)) if packet.cipher is None else packet.cipher
-        sealed = self.ciphers[version].encrypt(_HEADER.pack(*packet[:-2]) + packet.data)
-        return version + binascii.b2a_base64(sealed, newline=False)
+        sealed = self._cipher.encrypt(_HEADER.pack(*packet[:-1]) + packet.data)
+        return VERSION + binascii.b2a_base64(sealed, newline=False)
 
     def decrypt(self, payload: bytes) -> Packet | None:
         """Return the packet in a payload, or None if it must be ignored."""
-        version = VERSION if payload.startswith(VERSION) else LEGACY
+        if not payload.startswith(VERSION):
+            return None
         try:
-            sealed = binascii.a2b_base64(payload.removeprefix(version))
+            sealed = binascii.a2b_base64(payload.removeprefix(VERSION))
         except binascii.Error:
             return None
-        if version not in self.ciphers or (plain := self.ciphers[version].decrypt(sealed)) is None:
+        if (plain := self._cipher.decrypt(sealed)) is None:
             return None
-        packet = Packet._make((*_HEADER.unpack_from(plain), plain[_HEADER.size :], version))
-        is_downgrade = packet.kind == Kind.OPEN and packet.data and packet.data in self.ciphers
-        return None if is_downgrade else packet
-
-    def requests(self, client: int, *, is_first: bool) -> Iterator[Packet]:
-        """Yield the packets that ask the host for a link.
-
-        A repeated request is also sent in the legacy format. That copy names the preferred
-        version, so that only a host without that version accepts it.
-        """
-        preferred, *others = self.ciphers
-        yield Packet(Kind.OPEN, client, cipher=preferred)
-        if is_first:
-            return
-        for version in others:
-            yield Packet(Kind.OPEN, client, data=preferred, cipher=version)
+        return Packet._make((*_HEADER.unpack_from(plain), plain[_HEADER.size :]))
 
 
 class Link:
@@ -126,8 +105,6 @@ class Link:
     def __init__(self, client: int, nonce: int = 0, max_bytes: float = float("inf")) -> None:
         self.client = client
         self.nonce = nonce
-        #: The version of the encryption of all its packets.
-        self.cipher: bytes | None = None
         self._max_bytes = max_bytes
         self._unsent: deque[memoryview] = deque()
         self._unsent_bytes = 0
@@ -148,11 +125,11 @@ class Link:
     def packet(self, kind: Kind, data: bytes = b"") -> Packet:
         """Return a packet that also acknowledges everything received."""
         self._acknowledged = self._received
-        return Packet(kind, self.client, self.nonce, self._sent, self._received, data, self.cipher)
+        return Packet(kind, self.client, self.nonce, self._sent, self._received, data)
 
     def owns(self, packet: Packet) -> bool:
         """Return whether a packet of the same client belongs to this link."""
-        return packet.nonce == self.nonce and packet.cipher == self.cipher
+        return packet.nonce == self.nonce
 
     @property
     def has_packets(self) -> bool:

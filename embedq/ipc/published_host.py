@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from embedq.errors import EmbedqError, NoHost
-from embedq.ipc.cipher import has_aes_siv
+from embedq.ipc.cipher import require_aes_siv
 from embedq.ipc.keys import ClientKeys, pair_of
 from embedq.platform.endpoint import connect
 from embedq.platform.sockets import peer_pid
@@ -18,9 +18,6 @@ from embedq.storage.postgres.election import PublishedHost, find_host
 
 #: A running host uses its database connection every second.
 _SILENT_S: Final = 2.5
-#: The format of the first release whose host can be reached through PostgreSQL.
-_DATABASE_ROUTE_FORMAT: Final = 5
-_UPGRADE_HINT: Final = "upgrade embedq in that process, which then needs no open port"
 BIND_HINT: Final = (
     "free the port, or give that process an endpoint= with a free port and an address of its own "
     "machine or container; the outer address of a port mapping belongs in public_endpoint=, "
@@ -33,21 +30,14 @@ def reachable_host(url: str, folder: Path) -> tuple[PublishedHost, ClientKeys | 
 
     Raises EmbedqError if the database cannot be read.
     """
-    has_aes_siv()  # a link can be needed after a deployment has replaced the installed files
     host = find_host(url)
+    require_aes_siv()  # a link can be needed after a deployment has replaced the installed files
     if host is None or not host.socket:
         return None
     if _listens_in(host, folder):
         return host, None
-    if not (host.endpoint or serves_through_database(host)):
-        return None
     source = f"the key in {url}"
     return host, ClientKeys(pair_of(host.client_secret), host.public_key, url, source)
-
-
-def serves_through_database(host: PublishedHost) -> bool:
-    """Return whether a host's release has the route through PostgreSQL."""
-    return host.format >= _DATABASE_ROUTE_FORMAT
 
 
 def _listens_in(host: PublishedHost, folder: Path) -> bool:
@@ -95,39 +85,20 @@ def _why_unreachable(url: str, host: PublishedHost, diagnosis: str) -> NoHost:
     if not host.socket:
         hint = "retry; if this persists, see its log, or wait for a database copy to finish"
         return NoHost(f"{subject} does not accept connections yet", hint=hint, transient=True)
-    is_current = serves_through_database(host)
     if host.public_key and not host.endpoint:
         return NoHost(
             f"{subject} cannot listen on its TCP endpoint",
-            hint="its log has the address and the reason; "
-            + (BIND_HINT if is_current else f"free the port, or {_UPGRADE_HINT}"),
+            hint=f"its log has the address and the reason; {BIND_HINT}",
             transient=True,
             unbound=True,
         )
-    if is_current:
-        return NoHost(
-            f"{subject} has not responded, directly or through PostgreSQL"
-            + (diagnosis and f": {diagnosis}"),
-            hint="retry; if this persists, see its log, and check that PostgreSQL has a free "
-            "connection for each process",
-            transient=True,
-        )
-    if _is_loopback(host.endpoint):
-        return NoHost(
-            f"{subject} listens on {host.endpoint}, which other machines cannot reach",
-            hint=f"{_UPGRADE_HINT}, or give it a URL with the network address of PostgreSQL",
-        )
     return NoHost(
-        f"{subject} is running, but cannot be reached at {host.endpoint}",
-        hint=f"allow connections to that address, or {_UPGRADE_HINT}",
+        f"{subject} has not responded, directly or through PostgreSQL"
+        + (diagnosis and f": {diagnosis}"),
+        hint="retry; if this persists, see its log, and check that PostgreSQL has a free "
+        "connection for each process",
+        transient=True,
     )
-
-
-def _is_loopback(endpoint: str) -> bool:
-    try:
-        return ipaddress.ip_address(_address_of(endpoint)).is_loopback
-    except ValueError:
-        return False
 
 
 def _address_of(endpoint: str) -> str:

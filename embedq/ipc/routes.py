@@ -23,8 +23,6 @@ class Route(NamedTuple):
 SOCKET: Final = Route("socket", b"l", 0.0)
 TCP: Final = Route("tcp", b"r", 3.0)
 DATABASE: Final = Route("database", b"d", 5.0)
-#: The start of the address of a client whose link has the legacy encryption.
-LEGACY_PREFIX: Final = DATABASE.prefix + b"\0"
 BY_PREFIX: Final = {each.prefix: each for each in (SOCKET, TCP, DATABASE)}
 #: The name of the route of a process that is the host itself.
 IN_PROCESS: Final = "host"

@@ -53,8 +53,8 @@ class ServiceThread:
         self._thread = supervised_thread(lambda: self.stopped or run(self), name)
 
     def start(self) -> None:
-        """Start the thread, unless it has been stopped."""
-        if not self.stopped:
+        """Start the thread, unless it has been started or stopped."""
+        if not self.stopped and self._thread.ident is None:
             self._thread.start()
 
     def stop(self, timeout: float | None = None) -> None:

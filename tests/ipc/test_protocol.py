@@ -7,6 +7,7 @@ from typing import get_args
 
 import msgspec
 import pytest
+from embedq.ipc.rows import Row as WireRow
 from hypothesis import given, strategies as st
 
 from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Disposition, Nack, Rejected
@@ -25,7 +26,6 @@ from embedq.ipc.protocol import (
     error_from_wire,
     error_to_wire,
 )
-from embedq.ipc.rows import Row as WireRow
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo

@@ -16,7 +16,14 @@ from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.formatting import body_text, json_message
 from embedq.cli.options import GlobalOptions, parse_seconds, with_global_options
 from embedq.clock import Clock, SystemClock
-from embedq.errors import Empty, GroupNotFound, QueueNotFound, StorageError, StoreInUse
+from embedq.errors import (
+    Empty,
+    GroupNotFound,
+    QueueNotFound,
+    StorageError,
+    StoreInUse,
+    WrongVersion,
+)
 from embedq.limits import LIMITS
 from embedq.platform.shell import is_terminal, quote
 
@@ -185,6 +192,8 @@ def _consume(common: GlobalOptions, request: _Request, wait_s: float, clock: Clo
             if request.temporary_group is None:
                 raise
             continue  # maintenance has removed it between two requests
+        except WrongVersion:
+            raise
         except StorageError as error:
             # After a successful first access, this means that the host changed. Retry until the
             # deadline.

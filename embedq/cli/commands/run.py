@@ -144,7 +144,9 @@ def _run(
     name_jobs_in_last_resort()
     broker.consumers.is_worker = True
     if heartbeat_file is not None:
-        broker.add_service(_heartbeat(heartbeat_file))
+        heartbeat = _heartbeat(heartbeat_file)
+        broker.add_service(heartbeat)
+        broker.holder.on_standby = heartbeat.start
     broker.add_service(OnStart(lambda: _print_consumers(broker, as_json=common.json)))
     restore_sigterm()
     with flush_printed_lines(), prefer_sidecar(broker.settings.path, broker.consumers):

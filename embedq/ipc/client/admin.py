@@ -21,6 +21,7 @@ from embedq.ipc.keys import client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
 from embedq.support.database_url import hide_password, is_postgres_url, without_credentials
+from embedq.version import __version__
 
 HOST_TIMEOUT_S: Final = 30.0
 
@@ -47,7 +48,7 @@ def connect_admin(
     Raises:
         NoHost: No host responded in time.
         KeyRefused: The host does not allow the key.
-        WrongVersion: The host's protocol version is incompatible.
+        WrongVersion: The host runs another release of embedq.
         InvalidOption: The address or the keys are invalid.
         InsecurePermissions: Other users can access the keys.
     """
@@ -59,7 +60,7 @@ def connect_admin(
         check_user(endpoint)
     token = os.urandom(16)
     client_name = name or f"admin-{os.getpid()}@{socket.gethostname()}"
-    hello = protocol.Hello(list(protocol.VERSIONS), token, client_name, os.getpid(), parts=True)
+    hello = protocol.Hello(__version__, token, client_name, os.getpid())
     connection = Connection(
         (lambda: remote) if remote is not None else (lambda: find_host(endpoint)),
         lambda: hello,

@@ -118,7 +118,7 @@ class DatabaseSocket:
 
     def __init__(self, url: str, host: HostInfo, wakeup: socket.socket) -> None:
         assert host.keys is not None  # noqa: S101
-        self.sends_parts = self.disconnected = False
+        self.disconnected = False
         #: Why the link has ended, if PostgreSQL has reported a reason.
         self.diagnosis = ""
         self._backend = host.backend
@@ -208,10 +208,7 @@ class DatabaseSocket:
             self._check_at = now + CHECK_S
             self._begin_check(db)
         if self._host_key is None and now >= self._open_at:
-            for packet in self._host_channel.requests(
-                self._link.client, is_first=not self._open_at
-            ):
-                self._notify(db, packet)
+            self._notify(db, Packet(Kind.OPEN, self._link.client))
             self._open_at = now + _OPEN_INTERVAL_S
         while True:
             if self._host_key is not None:
@@ -244,7 +241,6 @@ class DatabaseSocket:
             if packet.kind == Kind.ACCEPT:
                 if self._host_key is None:
                     link.nonce, self._host_key = packet.nonce, packet.position
-                    link.cipher = packet.cipher
             elif not link.owns(packet):
                 continue
             elif packet.kind == Kind.CLOSE:

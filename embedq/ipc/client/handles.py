@@ -72,7 +72,6 @@ class RemoteGroup(AttemptLimits):
 
     __slots__ = (
         "__weakref__",
-        "has_older_host",
         "id",
         "is_lost",
         "leases",
@@ -90,8 +89,6 @@ class RemoteGroup(AttemptLimits):
         self.use = info.use
         self.queue = queue
         self.leases: dict[int, Lease] = {}
-        #: Whether a consumer has declared its limits to a host that cannot store or remove them.
-        self.has_older_host = False
         queue.all_groups.add(self)
 
     def __repr__(self) -> str:
@@ -136,7 +133,7 @@ class RemoteLease(Lease):
     def max_attempts(self) -> int:
         """The effective attempt limit. The host's applies unless this process has declared one."""
         group = cast("RemoteGroup", self.group)
-        if group.max_attempts_override is not None or group.job_attempts or group.has_older_host:
+        if group.max_attempts_override is not None or group.job_attempts:
             return super().max_attempts
         return self._host_limit
 

@@ -57,7 +57,7 @@ class HostProbe:
         )
 
     def _ping(self, timeout: float) -> bool:
-        # Every release refuses an unknown method at once, without waiting for one of its threads.
+        # The host refuses an unknown method at once, without waiting for one of its threads.
         responses, done = self._send(lambda n, _: protocol.Call(n, "ping", _NO_ARGUMENTS))
         if not done.wait(timeout):
             self._late, self._waited_s = responses, timeout

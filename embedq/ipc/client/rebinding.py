@@ -23,7 +23,6 @@ from embedq.errors import (
 )
 from embedq.ipc.client.handles import RemoteQueue
 from embedq.ipc.rpc import method_specs
-from embedq.policy import QueueDefaults
 
 _log = logging.getLogger("embedq.ipc")
 
@@ -116,10 +115,7 @@ def _repeat(admin: Admin, method: str, args: tuple[Any, ...]) -> None:
         queue, changes = args[0], dict(args[1])
         with suppress(QueueNotFound):
             info = admin.info(queue)
-            own = info.own_settings
-            if own is None:
-                own = QueueDefaults().own_settings(info.id, info.policy)
-            for name in own:
+            for name in info.own_settings:
                 changes.pop(name, None)
             if info.policy.max_length is not None:
                 changes.pop("when_full", None)

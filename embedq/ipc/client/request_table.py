@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
-from operator import attrgetter
 from typing import Any, Final
 
 from embedq.broker.backend import waits_for_host
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol
 from embedq.ipc.protocol import Request, Response
-from embedq.ipc.rpc import OnProgress
+from embedq.ipc.rpc import RECORDED_METHODS, OnProgress
+from embedq.storage.rows import Row
 
 OnResponse = Callable[["PendingRequest"], object]
 
@@ -21,8 +21,6 @@ _MESSAGE_BYTES: Final = 1 << 20
 _MESSAGE_FRAMES: Final = 1_000
 #: Limit on remembered abandoned requests. A host runs at most this many for one session.
 _MAX_ABANDONED: Final = 4_096
-#: How often a host without a stated limit may disconnect during a large request before that fails.
-_MAX_DISCONNECTS: Final = 3
 #: Forgotten puts leave the outbox together, once they hold this much memory per queued frame.
 #: Searching the outbox for each of them would take quadratic time.
 _FORGOTTEN_BYTES_PER_FRAME: Final = 1 << 10
@@ -50,11 +48,14 @@ class PendingRequest:
     sent: bool = False
     cancelled: bool = False
     waits_for_host: bool = field(default_factory=waits_for_host.get)
-    #: The size of its message, if the host may have a lower limit that it does not state.
-    unchecked_bytes: int = 0
-    disconnects: int = 0
     #: The leases of a claim's response, once they are registered.
     leases: list[Any] | None = None
+
+    @property
+    def may_be_stored(self) -> bool:
+        """Whether a host may have committed it, so that the caller must not simply repeat it."""
+        is_recorded = isinstance(self.frame, protocol.Call) and self.frame.verb in RECORDED_METHODS
+        return self.sent and (is_recorded or _is_put(self.frame))
 
     def __repr__(self) -> str:
         return f"<request {self.n}: {type(self.frame).__name__}>"
@@ -212,21 +213,6 @@ class RequestTable:
                 self._abandon(pending)
         return removed
 
-    def pop_too_large(self) -> list[PendingRequest]:
-        """Count a disconnect by a host that still runs, and remove a request that causes them.
-
-        If any message has exceeded the host's limit, the largest one has.
-        """
-        largest = max(self._pending.values(), key=attrgetter("unchecked_bytes"), default=None)
-        if largest is None or not largest.unchecked_bytes:
-            return []
-        largest.disconnects += 1
-        if largest.disconnects < _MAX_DISCONNECTS:
-            return []
-        del self._pending[largest.n]
-        self._abandon(largest)
-        return [largest]
-
     def rebuild(self) -> list[PendingRequest]:
         """Build all frames again. Remove and return the requests for which that sets `error`."""
         for pending in self._pending.values():
@@ -236,12 +222,6 @@ class RequestTable:
             except EmbedqError as error:
                 pending.error = error
         return self._pop_where(lambda each: each.error is not None, abandon=False)
-
-    def forget_host(self) -> None:
-        """Discard what applies only to the previous host."""
-        self.abandoned.clear()
-        for pending in self._pending.values():
-            pending.unchecked_bytes = pending.disconnects = 0
 
     def pop_sent(self) -> list[PendingRequest]:
         """Remove and return all requests that were sent."""
@@ -282,23 +262,26 @@ def _may_wait(pending: PendingRequest) -> bool:
     frame = pending.frame
     if isinstance(frame, protocol.SettleAndClaim):
         return bool(frame.most) and frame.wait_ms != 0
-    is_call = isinstance(frame, protocol.Call) and frame.verb != protocol.PUT_BATCHES
-    return is_call and pending.idempotent
+    return isinstance(frame, protocol.Call) and pending.idempotent
 
 
 def _is_put(frame: Request) -> bool:
-    if isinstance(frame, protocol.Call):
-        return frame.verb == protocol.PUT_BATCHES
-    return isinstance(frame, protocol.Put | protocol.PutRows)
+    return isinstance(frame, protocol.Put | protocol.PutRows | protocol.PutBatches)
 
 
 def _size_of(frame: Request) -> int:
     if isinstance(frame, protocol.Put):
         return sum(map(len, frame.bodies))
     if isinstance(frame, protocol.PutRows):
-        return sum(len(row.body) for row in frame.rows)
+        return _size_of_rows(frame.rows)
+    if isinstance(frame, protocol.PutBatches):
+        return sum(_size_of_rows(rows) for _, rows in frame.batches)
     if isinstance(frame, protocol.SettleAndClaim):
         return 64 + sum(
             [protocol.result_size(each.result) for each in frame.endings if each.result]
         )
     return 64 + len(frame.args) if isinstance(frame, protocol.Call) else 64
+
+
+def _size_of_rows(rows: list[Row]) -> int:
+    return sum(len(row.body) + len(row.headers or b"") for row in rows)

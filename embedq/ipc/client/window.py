@@ -17,7 +17,7 @@ from embedq.ipc import protocol
 WINDOW_BYTES: Final = 32 << 20
 #: Added for each message, because even a small one can occupy a receive buffer of libzmq.
 _MESSAGE_OVERHEAD: Final = 8 << 10
-#: No release has this method, and each refuses it without waiting for a thread or a commit.
+#: The host has no such method, and refuses it without waiting for a thread or a commit.
 _PING: Final = "ping"
 _NO_ARGUMENTS: Final = msgspec.Raw(msgspec.msgpack.encode([]))
 

@@ -14,7 +14,6 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from embedq.errors import EmbedqError
-from embedq.ipc.cipher import LEGACY, VERSION
 from embedq.ipc.database_link import (
     CHECK_S,
     MAX_LATE_CHECKS,
@@ -26,7 +25,7 @@ from embedq.ipc.database_link import (
 )
 from embedq.ipc.host.router import MonitorEvent
 from embedq.ipc.protocol import ProtocolError
-from embedq.ipc.routes import DATABASE, LEGACY_PREFIX
+from embedq.ipc.routes import DATABASE
 from embedq.platform.sockets import WRITABLE, new_poller
 from embedq.storage.database import ServerError
 from embedq.storage.postgres.connection_errors import is_running
@@ -255,9 +254,9 @@ class DatabaseRouter:
         client = self._by_key.get(packet.client)
         if packet.kind == Kind.OPEN:
             if client is None:  # otherwise the client has repeated it
-                self._accept(packet.client, packet.cipher)
+                self._accept(packet.client)
         elif client is None or not client.link.owns(packet):
-            self._reply(Packet(Kind.CLOSE, packet.client, packet.nonce, cipher=packet.cipher))
+            self._reply(Packet(Kind.CLOSE, packet.client, packet.nonce))
         else:
             client.silent_checks = 0
             try:
@@ -271,16 +270,14 @@ class DatabaseRouter:
             if client.link.has_packets:
                 self._flush_later(client)
 
-    def _accept(self, key: int, cipher: bytes | None) -> None:
+    def _accept(self, key: int) -> None:
         assert self._db is not None  # noqa: S101
         link = Link(key, new_key(), self._max_bytes)
-        link.cipher = cipher
-        prefix = LEGACY_PREFIX if cipher == LEGACY else self.prefix + VERSION
-        address = prefix + link.nonce.to_bytes(8)
+        address = self.prefix + link.nonce.to_bytes(8)
         client = _Client(link, self._channel_of(key), address, next(self._fds))
         self._by_key[key] = self._by_address[address] = client
         self._events.append(MonitorEvent("accepted", client.fd))
-        self._reply(Packet(Kind.ACCEPT, key, link.nonce, self._db.key, cipher=cipher))
+        self._reply(Packet(Kind.ACCEPT, key, link.nonce, self._db.key))
 
     def _reply(self, packet: Packet) -> None:
         channel = self._channel_of(packet.client)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.engine import Engine
-from embedq.broker.features import Feature
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError
@@ -126,14 +125,7 @@ class SessionManager:
         is_open, displaced = self.connections[address[:1]].claim(fd, address)
         if displaced is not None:
             self.on_connection_closed(displaced)
-        version = next((v for v in protocol.VERSIONS if v in hello.versions), None)
-        if version is None:
-            text = (
-                f"the host supports IPC versions {_format_versions(protocol.VERSIONS)}, but "
-                f"{hello.name} supports {_format_versions(hello.versions)}"
-            )
-            self.refuse(address, "wrong_version", text)
-        elif len(hello.session) != _TOKEN_BYTES:
+        if len(hello.session) != _TOKEN_BYTES:
             self.refuse(
                 address, "protocol_error", f"the session token must be {_TOKEN_BYTES} bytes"
             )
@@ -145,9 +137,9 @@ class SessionManager:
                 if session is not None:
                     self._stop_timer(session)  # a slow commit must not cost the client its leases
                 self.opening[address] = []
-                self.cleanup.spawn(self._open(address, fd, hello, version, on_open))
+                self.cleanup.spawn(self._open(address, fd, hello, on_open))
             else:
-                self._attach(session, address, fd, hello, version)
+                self._attach(session, address, fd, hello)
         else:
             _log.debug("ignoring Hello from %s: its connection has closed", hello.name)
 
@@ -155,7 +147,7 @@ class SessionManager:
         store = self._engine.store
         if known is not None and known.key != store.key:
             return 0, 0
-        if not (known and known.epoch_id and store.is_local):  # PostgreSQL skips lost ids
+        if not (known and store.is_local):  # PostgreSQL skips lost ids
             return None
         ids = known.queue, known.group, known.seq
         return find_restore(store.epoch_starts, known.epoch_id, *ids)
@@ -163,14 +155,13 @@ class SessionManager:
     def refuse(self, address: bytes, code: str, text: str) -> None:
         """Send a Refused frame."""
         self.refused += 1
-        self._send(address, protocol.Refused(code, text, list(protocol.VERSIONS)))
+        self._send(address, protocol.Refused(code, text))
 
     async def _open(
         self,
         address: bytes,
         fd: int,
         hello: protocol.Hello,
-        version: int,
         on_open: Callable[[Session], object],
     ) -> None:
         now = self._engine.now_ms()
@@ -200,12 +191,10 @@ class SessionManager:
             if address not in self.opening:  # the client has disconnected
                 self._start_grace_period(session)
                 return
-        self._attach(session, address, fd, hello, version)
+        self._attach(session, address, fd, hello)
         on_open(session)
 
-    def _attach(
-        self, session: Session, address: bytes, fd: int, hello: protocol.Hello, version: int
-    ) -> None:
+    def _attach(self, session: Session, address: bytes, fd: int, hello: protocol.Hello) -> None:
         """Attach a session to a connection and send Welcome."""
         if session.address is not None:
             self.by_address.pop(session.address, None)
@@ -218,10 +207,10 @@ class SessionManager:
         session.route = BY_PREFIX[address[:1]]
         self.by_address[address] = session
         self._watch(session, fd)
-        session.enqueue(self._welcome(session, hello, version), 1024 + 16 * len(hello.held))
+        session.enqueue(self._welcome(session, hello), 1024 + 16 * len(hello.held))
         self._flush(session)
 
-    def _welcome(self, session: Session, hello: protocol.Hello, version: int) -> protocol.Welcome:
+    def _welcome(self, session: Session, hello: protocol.Hello) -> protocol.Welcome:
         engine = self._engine
         tokens: list[tuple[int, int]] = []
         presented: set[int] = set()
@@ -237,7 +226,6 @@ class SessionManager:
         if missing:
             self.cleanup.spawn(self.cleanup.release(session, missing))
         return protocol.Welcome(
-            version=version,
             epoch=engine.store.epoch,
             session=session.id,
             pid=os.getpid(),
@@ -245,7 +233,6 @@ class SessionManager:
             now_ms=engine.now_ms(),
             tokens=tokens,
             marks=session.slots,
-            features=[feature.name for feature in Feature],
             max_bytes=protocol.request_limit(engine.limits.batch_bytes),
             epoch_id=engine.store.epoch_starts[-1].id,
             replaced_after=self._replaced_after(hello.known),
@@ -492,10 +479,6 @@ class SessionManager:
             any_held = any_held or session.holds_leases
         if any_held:
             self.schedule_lease_check()
-
-
-def _format_versions(versions: Sequence[int]) -> str:
-    return " and ".join(map(str, versions[:8])) or "none"
 
 
 def _slot_count(table_path: str | None) -> int:

@@ -9,8 +9,8 @@ no pid for them, so a process lock combines both kinds:
 * An OFD lock on a marker byte whose offset encodes the owner's pid namespace and pid. The marker
   of a process that has exited was inherited by a forked child and is ignored.
 
-Each conflicts with the whole-file lock of release 0.1.0. Only the classic lock is used on systems
-without OFD locks.
+These bytes must not change, because the lock also excludes the hosts of other releases. Only the
+classic lock is used on systems without OFD locks.
 """
 
 from __future__ import annotations

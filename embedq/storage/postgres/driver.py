@@ -132,8 +132,8 @@ def _connect_with(url: DatabaseUrl, defaults: dict[str, str]) -> psycopg.Connect
     except ImportError as error:
         raise MissingExtra(
             f"{url.public} needs psycopg 3, which cannot be imported",
-            hint=f"{install_hint(['psycopg'])}, or pip install {quote('.[postgres]')} "
-            "in a clone of embedq",
+            hint=f"{install_hint(['psycopg', 'cryptography'])}, or pip install "
+            f"{quote('.[postgres]')} in a clone of embedq",
             packages=["psycopg"],
         ) from error
     reserve_standard_descriptors()

@@ -6,11 +6,11 @@ import itertools
 from pathlib import Path
 
 import pytest
+from embedq.ipc.rows import Row
 
 from embedq.broker.host import open_engine
 from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
-from embedq.ipc.rows import Row
 from embedq.ipc.runtime_dir import find_host
 from embedq.limits import MIB, Limits
 from embedq.policy import QueuePolicy
