@@ -19,6 +19,7 @@ from embedq.ipc.client.database_socket import DatabaseSocket
 from embedq.ipc.client.dealer import HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
 from embedq.ipc.runtime_dir import find_host
 from embedq.platform.endpoint import locate
+from embedq.version import __version__
 from tests.app.postgres_cluster import on_another_machine
 from tests.processes import TIMEOUT_S
 
@@ -91,7 +92,7 @@ class Peer:
 
     def hello(self, **fields: Any) -> protocol.Welcome:
         known: dict[str, Any] = {
-            "versions": list(protocol.VERSIONS),
+            "release": __version__,
             "session": self.token,
             "name": "peer",
             "pid": os.getpid(),

@@ -13,8 +13,10 @@ import zmq
 from embedq.ipc import keys, protocol
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.runtime_dir import HostInfo
+from embedq.limits import LIMITS
 from embedq.platform.endpoint import allowed_user, bind_address, publish
 from embedq.platform.types import Location
+from embedq.version import __version__
 from tests.processes import TIMEOUT_S
 
 R = TypeVar("R", bound=protocol.Request)
@@ -76,13 +78,13 @@ class ScriptedHost:
         """Wait for Hello and send Welcome."""
         hello = self.get(protocol.Hello)
         known = {
-            "version": protocol.VERSIONS[0],
             "epoch": self.epoch,
             "session": 7,
             "pid": 1,
             "key": bytes(16),
             "now_ms": 0,
-            "features": [],
+            "max_bytes": protocol.request_limit(LIMITS.batch_bytes),
+            "epoch_id": self.epoch,
         }
         self.send(protocol.Welcome(**(known | fields)))
         return hello
@@ -121,4 +123,4 @@ class ScriptedHosts:
 
 
 def hello() -> protocol.Hello:
-    return protocol.Hello(list(protocol.VERSIONS), b"s" * 16, "test", 1)
+    return protocol.Hello(__version__, b"s" * 16, "test", 1)
