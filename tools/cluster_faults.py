@@ -14,7 +14,6 @@ import statistics
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 
@@ -23,7 +22,6 @@ ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
-from tests.released import since
 from tests.reliability.cluster.faults import (
     DATABASE_ONLY,
     FAULTS,
@@ -90,10 +88,10 @@ def print_attempts(shares: list[list[str]], reports: list[Report]) -> None:
         print(f"| {mode} | {len(outcomes)} | {lost} | {bound} | {above} |")
 
 
-def run_cluster(folder: Path, steps: list[str], release: str | None) -> Report:
+def run_cluster(folder: Path, steps: list[str]) -> Report:
     """Like `run_faults`, but a cluster that cannot start does not hide the other results."""
     try:
-        return run_faults(folder, steps, release)
+        return run_faults(folder, steps)
     except AssertionError as error:
         return Report([], [str(error)], 0, 0, 0, 0)
 
@@ -116,9 +114,6 @@ def main() -> int:
         action="store_true",
         help="give the clusters each combination of --database-only and --prefetch in turn",
     )
-    parser.add_argument(
-        "--release", choices=since("0.5.0"), help="run this release on the machines"
-    )
     options = parser.parse_args()
     try:
         shares = plan(options)
@@ -127,7 +122,7 @@ def main() -> int:
     folders = [Path(tempfile.mkdtemp(prefix="embedq-cluster-")) for _ in shares]
     print("logs:", *folders, flush=True)
     with ThreadPoolExecutor(options.jobs) as pool:
-        reports = list(pool.map(partial(run_cluster, release=options.release), folders, shares))
+        reports = list(pool.map(run_cluster, folders, shares))
 
     print_pauses(reports)
     print_attempts(shares, reports)

@@ -54,10 +54,6 @@ COMMANDS = {
         program=("tools/check.py",),
         extras=("spark",),
     ),
-    "last-release": Command(
-        "run the last release's examples and public tests (--changed: omit unchanged test files)",
-        program=("-m", "tests.last_release.run"),
-    ),
     "bench": Command(
         "run the benchmarks; see --help", ("bench",), ("tools/benchmarks",), ("web", "zbus")
     ),
@@ -116,7 +112,7 @@ def usable_cores() -> int:
     return os.cpu_count() or 1
 
 
-def pytest_arguments(arguments: Sequence[str], *, has_slow_tests: bool = False) -> list[str]:
+def pytest_arguments(arguments: Sequence[str]) -> list[str]:
     """Add the xdist options, unless the arguments set parallelism or start a debugger."""
     explicit = ("-n", "--numprocesses", "--dist", "--pdb", "--trace", "-s", "--capture")
     if any(
@@ -124,7 +120,7 @@ def pytest_arguments(arguments: Sequence[str], *, has_slow_tests: bool = False) 
     ):
         return list(arguments)
     workers = "auto"
-    if has_slow_tests or {"--tier=all", "--tier=slow", "--tier=remaining"} & set(arguments):
+    if {"--tier=all", "--tier=slow", "--tier=remaining"} & set(arguments):
         # Many of the slower tests wait for timeouts or other processes.
         workers = str(usable_cores() + 2)
     return ["-n", workers, "--dist", "worksteal", *arguments]
@@ -203,9 +199,9 @@ def run_command(name: str, arguments: Sequence[str]) -> int:
     if command.program[0] != "-m" and not (ROOT / command.program[0]).exists():
         log(f"{command.program[0]} does not exist in this work tree")
         return 1
-    if name in {"test", "last-release"}:
+    if name == "test":
         arguments = [new for old in arguments for new in TIERS.get(old, (old,))]
-        arguments = pytest_arguments(arguments, has_slow_tests=name == "last-release")
+        arguments = pytest_arguments(arguments)
     os.chdir(ROOT)
     exec_program([str(environment.python), *command.program, *arguments], environment.variables())
 

@@ -25,12 +25,9 @@ ROOT = Path(__file__).resolve().parent.parent
 # Makes the tests package importable.
 sys.path.insert(0, str(ROOT))
 
-from tests import released
 from tests.postgres import find_programs
 from tests.reliability.stalls.cells import NAMES, Cell
 from tests.reliability.stalls.planted import FAULTS
-
-RELEASES = released.since("0.5.0")
 
 
 def plan(options: argparse.Namespace, seed: str) -> list[Cell]:
@@ -54,23 +51,14 @@ def check_requirements(cells: list[Cell]) -> None:
         raise ValueError("cc was not found; install a C compiler, or pass --only 'gil|stop'")
 
 
-def source_of(release: str | None, folder: Path) -> Path:
-    """Return the folder from which a process imports embedq."""
-    if release is None:
-        return ROOT
-    released.environment(folder / release, release)
-    return folder / release
-
-
-def run(cell: Cell, folder: Path, sources: tuple[Path, Path], planted: str) -> bool:
+def run(cell: Cell, folder: Path, planted: str) -> bool:
     """Run a cell, print its result, and return whether it passed. A failure keeps its files."""
     from tests.reliability.stalls.runner import Report, run_cell  # noqa: PLC0415  # needs POSIX
 
     place = folder / cell.name
     place.mkdir(mode=0o700)
-    host, client = sources
     try:
-        report = run_cell(cell, place, host_source=host, client_source=client, planted=planted)
+        report = run_cell(cell, place, planted=planted)
     except AssertionError as error:
         report = Report([f"setup failed: {error}"], 0, 0, 0, 0)
     summary = (
@@ -103,10 +91,6 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--list", action="store_true", help="print the cells instead")
     parser.add_argument("--jobs", type=int, default=4, help="number of cells that run at once")
     parser.add_argument("--seconds", type=float, help="duration of each stall (default: seeded)")
-    parser.add_argument("--host-release", choices=RELEASES, help="run this release as the host")
-    parser.add_argument(
-        "--client-release", choices=RELEASES, help="run this release as the client"
-    )
     parser.add_argument("--folder", type=Path, help="folder for the databases and logs")
     parser.add_argument("--planted", choices=FAULTS, default="", help="fault to plant")
     return parser
@@ -132,9 +116,8 @@ def main(argv: list[str] | None = None) -> int:
         return 0
 
     folder = Path(tempfile.mkdtemp(prefix="embedq-stalls-", dir=options.folder)).resolve()
-    sources = source_of(options.host_release, folder), source_of(options.client_release, folder)
     with ThreadPoolExecutor(options.jobs) as pool:
-        run_one = partial(run, folder=folder, sources=sources, planted=options.planted)
+        run_one = partial(run, folder=folder, planted=options.planted)
         failed = list(pool.map(run_one, cells)).count(False)
     if failed:
         print(f"journals and logs: {folder}")

@@ -20,7 +20,7 @@ jobs:
         stage: >-
           ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
           && '["full"]'
-          || '["default", "static", "macos", "last-release", "slow"]') }}
+          || '["default", "static", "macos", "slow"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: ${{ matrix.stage == 'full' && 240 || 75 }}
     # The stages install Debian packages, and some tests need root, mounts and namespaces.

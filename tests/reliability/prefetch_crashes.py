@@ -13,10 +13,15 @@ def run_host(path, *arguments, status=0):
     """Return the (number, attempt) pairs that a host handled."""
     command = [prefetching_host.__file__, path, *arguments]
     assert launcher.run(command, cwd=path.parent, timeout=100) == status
+    return read_log(path, was_killed=bool(status))
+
+
+def read_log(path, *, was_killed):
+    """Return the (number, attempt) pairs in the log of a host, and delete the log."""
     log = Path(f"{path}.log")
     rows = [tuple(map(int, line.split())) for line in log.read_text().splitlines()]
     log.unlink()
-    assert not status or max(leased for _, _, leased in rows) > 10, "nothing was prefetched"
+    assert not was_killed or max(leased for _, _, leased in rows) > 10, "nothing was prefetched"
     return [row[:2] for row in rows]
 
 

@@ -39,11 +39,11 @@ def start(tmp_path):
     """Return a function that starts Python with some arguments."""
     with ExitStack() as stack:
 
-        def start_process(*arguments, env=None):
+        def start_process(*arguments):
             process = subprocess.Popen(
                 [sys.executable, *map(str, arguments)],
                 cwd=tmp_path,
-                env=env or {**os.environ, "PYTHONPATH": PYTHONPATH},
+                env={**os.environ, "PYTHONPATH": PYTHONPATH},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
@@ -106,8 +106,8 @@ def test_client_that_holds_its_gil_stays_connected(receiver):
     assert line_of(process).split() == [str(len(BODY)), "1"]
 
 
-def start_host(start, location, env=None):
-    process = start(idle_host.__file__, location, env=env)
+def start_host(start, location):
+    process = start(idle_host.__file__, location)
     assert line_of(process) == "serving\n"
     return process
 
@@ -132,18 +132,13 @@ def test_client_waits_as_long_as_a_frozen_host_can_keep_its_lock():
     assert (dealer._FROZEN_HOST_CHECKS - 1) * connection.TICK_S >= driver.SILENCE_S
 
 
-@pytest.mark.parametrize(
-    ("storage", "release"), [("sqlite", None), ("postgres", "0.9.0")], indirect=["storage"]
-)
-def test_large_put_keeps_waiting_for_a_file_host_or_an_older_one(
-    location, start, release_envs, release, monkeypatch
-):
-    """No process can replace the first, and a disconnect could abort the second."""
+def test_large_put_keeps_waiting_for_the_host_of_a_file(path, start, monkeypatch):
+    """No process can replace that host while it holds the lock."""
     monkeypatch.setattr("embedq.ipc.client.dealer._FROZEN_HOST_CHECKS", 1)
     monkeypatch.setattr("embedq.ipc.client.engine._IDLE_TICK_S", 0.05)
     monkeypatch.setattr("embedq.ipc.client.connection.TICK_S", 0.05)
-    host = start_host(start, location, release_envs.get(release))
-    with ThreadPoolExecutor(1) as threads, Broker(location, role="client") as broker:
+    host = start_host(start, path)
+    with ThreadPoolExecutor(1) as threads, Broker(path, role="client") as broker:
         scans = broker.queue("scans", bytes)
         suspend(host)
         put = threads.submit(scans.put, BODY)

@@ -83,8 +83,10 @@ def only_the_epoch_check_stops_a_host_that_has_lost_its_lock(faults, folder):
     assert [each.split(" in ")[0] for each in report.problems] == ["a deposed host committed"]
 
 
-def default_prefetching_of_an_earlier_release_exceeds_the_bound(faults, folder):
-    report = faults.run_faults(folder, ["power-off-host"], release="0.5.0")
+def lost_attempts_exceed_a_bound_that_ignores_prefetching(faults, folder):
+    report = faults.run_faults(
+        folder, [faults.PREFETCH, faults.UNDERSTATE_BOUND, "power-off-host"]
+    )
     assert report.problems
     assert all(each.startswith("bound exceeded: power-off-host") for each in report.problems)
 
@@ -94,7 +96,7 @@ def default_prefetching_of_an_earlier_release_exceeds_the_bound(faults, folder):
     [
         only_the_epoch_check_stops_a_host_that_has_lost_its_lock,
         step_is_repeated_if_its_job_does_not_wait_for_the_store,
-        default_prefetching_of_an_earlier_release_exceeds_the_bound,
+        lost_attempts_exceed_a_bound_that_ignores_prefetching,
     ],
 )
 def test_planted_fault_is_detected(faults, tmp_path, check):

@@ -4,7 +4,6 @@ import os
 import random
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 
@@ -17,8 +16,9 @@ from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.ipc.progress.tracker import HostTracker
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from tests.platforms import needs
+from tests.processes import run
 from tests.reliability.harness import prefetching_host
-from tests.reliability.prefetch_crashes import FATAL, TOTAL, crash, run_host
+from tests.reliability.prefetch_crashes import FATAL, TOTAL, crash, read_log, run_host
 
 pytestmark = pytest.mark.reliability
 
@@ -65,11 +65,13 @@ def test_crash_is_recorded_as_a_crash_of_the_host(path):
     assert letter.attempts[0].error.type == "HostDied"
 
 
-def test_recovery_survives_the_refused_takeover_of_a_release(path, released_env):
-    crash(path)
-    command = [sys.executable, "-P", prefetching_host.__file__, path, "thread"]
-    done = subprocess.run(command, env=released_env, capture_output=True, timeout=100, check=False)
-    assert b"SchemaTooNew" in done.stderr
+def test_progress_table_of_a_killed_release_is_recovered(path, release_envs):
+    env = release_envs["0.10.0"]
+    fill = f"import embedq; embedq.Broker('q.db').queue('numbers', int).put_many(range({TOTAL}))"
+    run([sys.executable, "-c", fill], cwd=path.parent, env=env, check=True)
+    command = [sys.executable, "-P", prefetching_host.__file__, path, "thread", str(FATAL)]
+    assert run(command, cwd=path.parent, env=env).returncode == -signal.SIGKILL
+    assert read_log(path, was_killed=True) == [(number, 1) for number in range(FATAL + 1)]
     assert run_host(path, "thread") == AFTER_KILL
 
 

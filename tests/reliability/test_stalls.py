@@ -1,7 +1,7 @@
 """A stalled process delays its peers, and neither dies nor repeats their work.
 
 CI runs only the first case of a slow test, so each cell that it must run has its own function.
-The first three fail on release 0.9.0. `tools/stalls.py` runs all cells.
+`tools/stalls.py` runs all cells.
 """
 
 import pytest
@@ -66,9 +66,3 @@ def test_planted_fault_is_detected(tmp_path, fault, load, kinds):
     found = {each.partition(":")[0] for each in problems}
     # A client that confirms puts by itself does so during the stall only if it gets to run.
     assert found - {"put confirmed during the stall"} == kinds
-
-
-def test_process_that_imports_another_source_is_detected(tmp_path):
-    cell = Cell.named("sqlite-host-gil-puts-socket", seconds=1)
-    (problem,) = run_cell(cell, tmp_path, host_source=tmp_path / "missing").problems
-    assert problem.startswith("wrong source:")

@@ -53,8 +53,6 @@ def test_full_run_starts_with_the_ordinary_run(run):
     assert "=== stage default\nran tools/dev.py test\n" in ordinary.partition("static")[0]
     assert full.startswith(ordinary)
     assert "ran tools/dev.py test --remaining " in full.removeprefix(ordinary)
-    assert "ran tools/dev.py last-release --changed\n" in ordinary
-    assert "ran tools/dev.py last-release\n" in full.removeprefix(ordinary)
 
 
 def test_github_workflow_has_the_stages_of_the_ordinary_run(run):

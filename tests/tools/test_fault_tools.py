@@ -98,9 +98,9 @@ def test_stalls_reports_a_failed_cell_with_its_seed_and_keeps_its_journal(tmp_pa
 
 
 @needs("/proc")
-def test_stalls_runs_a_release_as_the_client(tmp_path):
-    arguments = ("--only", "sqlite-sidecar-stop-puts-socket", "--seconds", "0", "--seed", "old")
-    code, lines = run("stalls", *arguments, "--client-release", "0.9.0", "--folder", str(tmp_path))
+def test_stalls_removes_the_files_of_a_run_that_passes(tmp_path):
+    arguments = ("--only", "sqlite-sidecar-stop-puts-socket", "--seconds", "0", "--seed", "pass")
+    code, lines = run("stalls", *arguments, "--folder", str(tmp_path))
     assert code == 0, lines
     assert list(tmp_path.iterdir()) == []
 

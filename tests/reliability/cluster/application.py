@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 import uuid
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count, cycle
 from pathlib import Path
@@ -55,6 +55,8 @@ bounds = {}
 
 def job(name, concurrency=1, **options):
     bounds[name] = options.get("prefetch", 1) * concurrency
+    if Path("understate-bound").exists():  # a planted bug, which the checks must detect
+        bounds[name] = concurrency
     return broker.job(name=name, concurrency=concurrency, timeout=TIMEOUT, **options)
 
 
@@ -277,8 +279,6 @@ if __name__ == "__main__":
         for queue, bound in bounds.items():
             record("bound", "", queue, bound)
         threading.Thread(target=partial(produce, is_worker=True), daemon=True).start()
-        with ExitStack() as stack:
-            if embedq.__version__ != "0.5.0":  # as in `embedq run`
-                path = broker.settings.path
-                stack.enter_context(host_preference.prefer_sidecar(path, broker.consumers))
+        # As in `embedq run`.
+        with host_preference.prefer_sidecar(broker.settings.path, broker.consumers):
             broker.run()

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tests import released
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
 from tests.reliability.cluster import checker, repeats
@@ -35,8 +34,6 @@ TABLES = (
     *("job", "job_step", "job_progress", "job_wait", "job_child", "job_signal", "schedule"),
 )
 HOLD = Path("hold")
-#: If this directory exists, the machines import embedq from it.
-RELEASE = Path("release")
 _MAX_HOLD_S = 10.0
 poll = partial(wait_until, interval=0.1)
 
@@ -90,8 +87,6 @@ class Cluster:
         self.measured_from = 0.0
         self.random = random.Random(seed)
         self._write_pgpass()
-        if RELEASE.exists():
-            os.environ["PYTHONPATH"] = f"{RELEASE.resolve()}{os.pathsep}{PYTHONPATH}"
         create = [sys.executable, "-c", "import embedq\nwith embedq.Broker(): pass"]
         assert self.machines[0].start(create, EMBEDQ_PATH=self.database.url()).wait(TIMEOUT_S) == 0
         self.query(checker.AUDIT)
@@ -543,6 +538,8 @@ USE_WILDCARD = "use-wildcard"
 REMOVE_EPOCH_CHECK = "remove-epoch-check"
 #: This step plants a bug for the whole run: the writes of a job do not wait for the store.
 REMOVE_STORE_WAIT = "remove-store-wait"
+#: Makes the application report bounds that ignore its prefetching.
+UNDERSTATE_BOUND = "understate-bound"
 _NO_CHECK = """
 CREATE OR REPLACE FUNCTION embedq.check_epoch(expected BIGINT) RETURNS void
 LANGUAGE plpgsql AS 'BEGIN END'
@@ -571,6 +568,9 @@ def _run(steps):
     if REMOVE_STORE_WAIT in steps:
         steps.remove(REMOVE_STORE_WAIT)
         Path("no-store-wait").touch()
+    if UNDERSTATE_BOUND in steps:
+        steps.remove(UNDERSTATE_BOUND)
+        Path(UNDERSTATE_BOUND).touch()
     if PREFETCH in steps:
         steps.remove(PREFETCH)
         Path("prefetch").touch()
@@ -601,15 +601,10 @@ def _run(steps):
     return Report(outcomes, problems + cluster.errors, *counts)
 
 
-def run_faults(folder: Path, steps: list[str], release: str | None = None) -> Report:
-    """Inject the named faults in order. The journal and all logs remain in `folder`.
-
-    With the version of a `release`, the machines run that instead of the current code.
-    """
+def run_faults(folder: Path, steps: list[str]) -> Report:
+    """Inject the named faults in order. The journal and all logs remain in `folder`."""
     command = [*ISOLATED, sys.executable, "-m", __name__, *steps]
     env = {**os.environ, "PYTHONPATH": PYTHONPATH}
-    if release is not None:
-        released.extract(folder / RELEASE, release, "embedq")
     log = folder / "faults.log"
     with log.open("w") as errors:
         timeout = TIMEOUT_S * (3 + len(steps)) + LONG_OUTAGE_S * steps.count("long-outage")

@@ -1,4 +1,4 @@
-"""A host whose consumer logs the number and attempt of each message. Also runs on release 0.1.0.
+"""A host whose consumer logs the number and attempt of each message. It also runs on 0.10.0.
 
 Arguments: the database, "thread" or "task", and optionally the number at which to be killed. With
 a fourth argument, the kill follows that many seconds later, at an arbitrary instruction.

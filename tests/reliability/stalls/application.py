@@ -1,7 +1,7 @@
 """The host and the client of a cell. The only argument is the role, "host" or "client".
 
 Both read `settings.json` in their working directory, and run until their input ends. A line of
-input makes the client finish its load. They may import an earlier release of embedq.
+input makes the client finish its load.
 """
 
 import ctypes
@@ -29,7 +29,6 @@ settings = json.loads(Path("settings.json").read_text())
 cell = Cell(**settings["cell"])
 journal = Journal(Path())
 planted.plant(settings["planted"], role)
-journal.record("imported", role, Path(embedq.__file__).resolve().parents[1])
 
 broker = embedq.Broker(**settings[role])
 messages = broker.queue("messages", bytes)

@@ -15,11 +15,10 @@ from pathlib import Path
 from embedq.platform.process_tree import descendants, kill_trees
 from embedq.platform.processes import has_exited
 from tests.app.postgres_cluster import client_location
-from tests.checkout import ROOT
 from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
 from tests.postgres import Server, find_programs
-from tests.processes import STARTUP, TIMEOUT_S
+from tests.processes import PYTHONPATH, TIMEOUT_S
 from tests.reliability.stalls.cells import Cell
 from tests.reliability.stalls.journal import Journal
 from tests.reliability.stalls.methods import sync_environment
@@ -44,11 +43,10 @@ class Deployment:
         #: The sidecar and the worker processes that must survive.
         self._children: set[int] = set()
 
-    def start(self, role: str, source: Path) -> None:
-        """Start a process that imports embedq from `source`, and wait until it is ready."""
-        paths = (source, source / "transports", ROOT, STARTUP)
+    def start(self, role: str) -> None:
+        """Start a process, and wait until it is ready."""
         environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join(map(str, paths)),
+            "PYTHONPATH": PYTHONPATH,
             "XDG_RUNTIME_DIR": str(self.folder),
         }
         if (role, self.cell.store, self.cell.method) == ("host", "sqlite", "commit"):
@@ -68,9 +66,6 @@ class Deployment:
             lambda: any(each.key == role for each in self.journal.find("ready")),
             f"the {role} is ready",
         )
-        imported = {each.detail for each in self.journal.find("imported") if each.key == role}
-        if imported != {str(source.resolve())}:
-            raise CellError(f"wrong source: the {role} imported {imported}; expected {source}")
         # A sidecar exits after it has lost the lock.
         if not (role == "host" and self.cell.ends_host_role):
             self._children |= descendants([process.pid])

@@ -2,7 +2,6 @@
 
 | Event | Key | Detail |
 | --- | --- | --- |
-| `imported` | The role | The folder from which the process imports embedq |
 | `ready` | The role | The id of the process that hosts the store |
 | `connected` | The role | The route to the host |
 | `called`, `confirmed` | The key of a put | |

@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.checkout import ROOT
 from tests.reliability.stalls import checker, methods
 from tests.reliability.stalls.cells import Cell
 from tests.reliability.stalls.deployment import CellError, Deployment, deploy
@@ -24,24 +23,14 @@ class Report(NamedTuple):
     repeats: int
 
 
-def run_cell(
-    cell: Cell,
-    folder: Path,
-    *,
-    host_source: Path = ROOT,
-    client_source: Path = ROOT,
-    planted: str = "",
-) -> Report:
-    """Run a cell in an empty folder, which then has its journal and its logs.
-
-    Each source is a folder that contains the package `embedq`.
-    """
+def run_cell(cell: Cell, folder: Path, *, planted: str = "") -> Report:
+    """Run a cell in an empty folder, which then has its journal and its logs."""
     problems = []
     with deploy(cell, folder, planted) as deployment:
         journal = deployment.journal
         try:
-            deployment.start("host", host_source)
-            deployment.start("client", client_source)
+            deployment.start("host")
+            deployment.start("client")
             time.sleep(cell.phase_s)
             _stall(deployment)
             _wait_for_recovery(deployment)
