@@ -32,7 +32,6 @@ from tests.storages import NAMES, SQLITE, Postgres
 pytest.register_assert_rewrite(
     "tests.app.harness",
     "tests.app.remote_setup",
-    "tests.compat.mixed_versions",
     "tests.compat.released_processes",
     "tests.jobs.django_project",
     "tests.reliability.prefetch_crashes",

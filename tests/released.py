@@ -64,12 +64,6 @@ def environment(folder: Path, version: str) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
 
 
-def examples(folder: Path, version: str) -> Path:
-    """Unpack the examples of a release into `folder` and return their directory."""
-    extract(folder, version, "examples")
-    return folder / "examples"
-
-
 def extract(folder: Path, version: str, *paths: str) -> None:
     """Unpack some directories of a release or a commit into `folder`."""
     require("support in earlier releases")

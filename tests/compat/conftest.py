@@ -6,7 +6,7 @@ import pytest
 
 from tests import released
 from tests.compat import old_files
-from tests.compat.released_processes import released_process, start  # noqa: F401
+from tests.compat.released_processes import released_process  # noqa: F401
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,7 @@
 """Workflows with concurrent waits, stored errors, backoffs and cleanups, for 0.3.0 and later.
 
-As a script, this takes a database, a role and `suspend` or `finish`, and prints a JSON object.
-`finish` can be followed by the ids and effects of workflows that another process has suspended.
+As a script, this takes a database and a role, leaves each workflow suspended, and prints the ids
+and the effects as a JSON object.
 """
 
 import asyncio
@@ -406,15 +406,12 @@ class Application:
         return results
 
 
-def main(path, role, action, earlier="[null, []]"):
-    ids, effects = json.loads(earlier)
+def main(path, role):
     broker = embedq.Broker(path, role=role, durability="normal")
-    delay = 3600 if action == "suspend" else 0.01
-    application = Application(broker, workflows_of(embedq.__version__), delay, effects)
+    application = Application(broker, workflows_of(embedq.__version__), delay=3600)
     with broker:
-        ids = ids or application.suspend()
-        results = application.finish(ids) if action == "finish" else None
-    json.dump({"ids": ids, "results": results, "effects": application.effects}, sys.stdout)
+        ids = application.suspend()
+    json.dump({"ids": ids, "effects": application.effects}, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -35,6 +35,13 @@ def use_limits():
         time.sleep(0.01)
 
 
+def use_key_limits():
+    """Leave a call whose tenant has reached its rate limit."""
+    notify = broker.job(lambda tenant: tenant, name="notify", rate_per_key="1/1d", limit_key=str)
+    notify.enqueue("a").result(60)
+    ids["over the limit"] = notify.enqueue("a").id
+
+
 def use_jobs():
     @broker.schedule("0 0 29 2 *", args=[7], name="leap")
     @broker.job(name="double", retry=embedq.RetryPolicy(max_attempts=1))
@@ -268,6 +275,19 @@ def use_call_timeouts():
         ids[name] = job.using(timeout=timeout).enqueue().id
 
 
+def use_marked_results():
+    """Leave a result that does not match the return annotation of its job."""
+
+    @broker.job(name="count", queue="results")
+    def count() -> int:
+        return "many"
+
+    handle = count.enqueue()
+    while handle.status().state != "succeeded":
+        time.sleep(0.01)
+    ids["mismatch"] = handle.id
+
+
 def use_deletion():
     """Delete the newest queue, which leaves a placeholder."""
     temporary = broker.queue("temporary")
@@ -280,6 +300,8 @@ with broker:
     use_messages()
     if "limits" in features:
         use_limits()
+    if "key limits" in features:
+        use_key_limits()
     if "jobs" in features:
         use_jobs()
     if "workflows" in features:
@@ -312,6 +334,8 @@ with broker:
         use_start_markers()
     if "call timeouts" in features:
         use_call_timeouts()
+    if "marked results" in features:
+        use_marked_results()
     if "deletion" in features:
         use_deletion()
     os.write(1, json.dumps(ids).encode())

@@ -17,6 +17,7 @@ import pytest
 from embedq import (
     Broker,
     Empty,
+    InvalidPayload,
     JobCancelled,
     JobFailed,
     JobStatus,
@@ -35,7 +36,7 @@ from tests.web.api_harness import Api, assert_problem
 APPLICATION = Path(__file__).with_name("old_application.py")
 #: The features of the application, by the first release that has them.
 FEATURES = {
-    "0.2.0": ("limits", "jobs", "deletion"),
+    "0.2.0": ("limits", "key limits", "jobs", "deletion"),
     "0.3.0": ("workflows",),
     "0.5.0": ("logs", "failure handlers", "debounce", "first"),
     "0.6.0": ("fairness",),
@@ -49,6 +50,7 @@ FEATURES = {
         "unset fields",
     ),
     "0.8.0": ("start markers", "call timeouts"),
+    "0.10.0": ("marked results",),
 }
 
 
@@ -69,13 +71,12 @@ _PER_HOST = ("epoch", "clean", "seq_reserved", "death:", "intact_in_boot")
 
 
 class OldFile(NamedTuple):
-    """A database that tests copy. `env` imports the version that wrote it."""
+    """A database that tests copy."""
 
     path: Path
     format: int
     features: tuple[str, ...]
     ids: dict[str, object]
-    env: dict[str, str]
 
     def copy_to(self, path):
         """Replace the database at `path` with a copy."""
@@ -110,7 +111,7 @@ def write(folder, kind, environments, url=None):
         command, cwd=folder, env=env, capture_output=True, timeout=120, check=False
     )
     assert done.returncode == (-signal.SIGKILL if "kill" in features else 0), done.stderr.decode()
-    return OldFile(path, number, features, json.loads(done.stdout), env)
+    return OldFile(path, number, features, json.loads(done.stdout))
 
 
 def dump(path):
@@ -150,6 +151,13 @@ def _assert_limits(broker, _ids):
     assert limited.get(0).body == "c"
 
 
+def _assert_key_limits(broker, ids):
+    """Tenant "a" has used its one call of the period."""
+    notify = broker.job(lambda tenant: tenant, name="notify", rate_per_key="1/1d", limit_key=str)
+    assert notify.enqueue("b").result(TIMEOUT_S) == "b"
+    assert broker.get_job(ids["over the limit"]).status().state == "queued"
+
+
 def _assert_fairness(broker, _ids):
     tenants = broker.queue("tenants")
     tenants.resume()
@@ -160,6 +168,7 @@ def _assert_fairness(broker, _ids):
 def _assert_jobs(broker, ids):
     others = {"workflows", "logged", "charge", "mark_unpaid", "reindex", "review"}
     others |= {"exports", "refunds", "subscription", "render", "transfer", "timeouts"}
+    others |= {"notify", "results"}
     states = {job.id: job.state for job in broker.jobs.list() if job.queue not in others}
     expected = {ids[state]: state for state in ("succeeded", "failed", "delayed", "cancelled")}
     assert states == expected | {ids["scheduled"]: "succeeded"}
@@ -334,8 +343,18 @@ def _assert_call_timeouts(broker, ids):
     assert broker.get_job(ids["without timeout"]).result(TIMEOUT_S) == "done"
 
 
+def _assert_marked_results(broker, ids):
+    @broker.job(name="count", queue="results")
+    def count() -> int: ...
+
+    with pytest.raises(InvalidPayload, match="does not match its return annotation"):
+        broker.get_job(ids["mismatch"]).result(0)
+    assert broker.get_job(ids["mismatch"]).status().result == "many"
+
+
 _CHECKS = {
     "limits": _assert_limits,
+    "key limits": _assert_key_limits,
     "jobs": _assert_jobs,
     "workflows": _assert_workflows,
     "logs": _assert_logs,
@@ -352,4 +371,5 @@ _CHECKS = {
     "unset fields": _assert_unset_fields,
     "start markers": _assert_start_markers,
     "call timeouts": _assert_call_timeouts,
+    "marked results": _assert_marked_results,
 }

@@ -6,7 +6,9 @@ from embedq.storage import schema
 from tests.released import VERSIONS, format_of, since
 
 POSTGRES_RELEASES = since("0.4.0")
-#: The releases whose databases the current code migrates, and which cannot host them afterwards.
+#: The last release whose host accepted the workers of earlier releases.
+LAST_MIXED_HOST = "0.10.0"
+#: The releases whose databases the current code migrates.
 WITH_OLDER_FORMAT = [each for each in VERSIONS if format_of(each) < schema.VERSION]
 
 
@@ -25,7 +27,7 @@ def stores_since(version):
 
 
 def with_current_format():
-    """Return the releases that can host a database of the current code, as parameters."""
+    """Return the releases that write the current format, as parameters."""
     skip = pytest.mark.skip(reason="only on a version whose format has been released")
     versions = [each for each in VERSIONS if each not in WITH_OLDER_FORMAT]
     return versions or [pytest.param(VERSIONS[0], marks=skip)]

@@ -48,4 +48,4 @@ def test_shallow_clone_fails_in_ci_and_skips_elsewhere(
 def test_every_earlier_version_in_the_changelog_is_tested():
     changelog = (released.ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     versions = re.findall(r"^## (\S+)", changelog, re.MULTILINE)
-    assert versions == [embedq.__version__, *reversed(released.COMMITS)]
+    assert versions == [embedq.__version__.partition(".dev")[0], *reversed(released.COMMITS)]

@@ -3,8 +3,6 @@
 import os
 import random
 import signal
-import subprocess
-import sys
 from contextlib import suppress
 
 import pytest
@@ -56,7 +54,8 @@ def migrate(path):
 
 def test_file_of_every_format_opens(old_file, path):
     """The formats share one case, because CI runs only the first case of a slow test."""
-    for number, kind in {1: "format 1", **FORMATS}.items():
+    with_job_tables = (2, "0.2.0")
+    for number, kind in [(1, "format 1"), *FORMATS.items(), with_job_tables]:
         old = old_file(kind)
         assert dump(old.copy_to(path))["format"] == number
         old.assert_whole(path)
@@ -82,7 +81,7 @@ def test_file_migrates_whole(old, path):
 
 @each_kind
 def test_released_format_is_unchanged(old, path):
-    """A change to the schema needs a new format, so that earlier releases refuse the file."""
+    """A change to the schema needs a new format, so that existing files are migrated."""
     before = dump(old.copy_to(path))
     with schema.empty_database(old.format, jobs="jobs" in old.features) as expected:
         definitions = schema.definitions(expected)
@@ -205,29 +204,3 @@ def test_full_disk(old, path, tmp_path):
         filler.unlink()
         outcomes.check(path)
     assert outcomes.formats >= {old.format, schema.VERSION}
-
-
-@pytest.mark.parametrize("kind", [*WITH_OLDER_FORMAT, "format 1"])
-def test_earlier_version_refuses_a_migrated_file(old, path):
-    migrate(old.copy_to(path))
-    before = path.read_bytes()
-    program = "import embedq, sys; embedq.Broker(sys.argv[1]).queue('orders').put('x')"
-    command = [sys.executable, "-c", program, path]
-    done = subprocess.run(
-        command, cwd=path.parent, env=old.env, capture_output=True, timeout=120, check=False
-    )
-    assert b"SchemaTooNew" in done.stderr
-    assert path.read_bytes() == before
-    old.assert_whole(path)
-
-
-@pytest.mark.parametrize("kind", [each for each in since("0.4.0") if each in WITH_OLDER_FORMAT])
-def test_earlier_version_refuses_to_salvage_a_migrated_file(old, path):
-    """It takes the version for damaged unless the file has an unknown table or index."""
-    migrate(old.copy_to(path))
-    command = [sys.executable, "-m", "embedq", "salvage", path, "new.db", "--json"]
-    done = subprocess.run(
-        command, cwd=path.parent, env=old.env, capture_output=True, timeout=120, check=False
-    )
-    assert f"schema version {schema.VERSION}".encode() in done.stderr, done.stdout
-    assert not path.with_name("new.db").exists()

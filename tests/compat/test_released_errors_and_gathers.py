@@ -65,7 +65,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.3.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.4.0", "0.3.0", "0.5.0", "0.10.0"])
 @pytest.mark.skipif(
     pydantic.VERSION.startswith(("2.9.", "2.10.")), reason="only on pydantic 2.11 and later"
 )
@@ -85,7 +85,6 @@ def test_gather_differs_only_if_its_values_do(release_envs, tmp_path, monkeypatc
 
 ERRORS = """
 import email, enum, json, subprocess, sys, types, urllib.error, pydantic
-from embedq.jobs.stored_errors import decode_error, encode_error
 
 class Response:
     def __init__(self):
@@ -121,6 +120,8 @@ def read(process, values, http, group, made, invalid):
     ]
 
 if __name__ == "__main__":
+    from embedq.jobs.stored_errors import decode_error, encode_error
+
     if not (lines := sys.stdin.buffer.read().splitlines()):
         sys.stdout.buffer.write(b"\\n".join(map(encode_error, errors())))
     else:

@@ -1,4 +1,4 @@
-"""The workflows of `journal_programs` continue across an upgrade, and between mixed versions."""
+"""The workflows of `journal_programs` continue across an upgrade."""
 
 import json
 import shutil
@@ -10,7 +10,7 @@ from functools import cache, partial
 
 import pytest
 
-from embedq import Broker, JobFailed, afirst, first
+from embedq import Broker
 from embedq.cli.database import open_backend
 from embedq.cli.options import GlobalOptions
 from embedq.clock import VirtualClock
@@ -22,22 +22,22 @@ from embedq.web.source import FileSource
 from tests.app.postgres_cluster import execute
 from tests.cli.conftest import Command
 from tests.compat import journal_programs
-from tests.compat.journal_programs import ONCE, Application, workflows_of
+from tests.compat.journal_programs import Application, workflows_of
 from tests.compat.old_files import dump
-from tests.compat.stores import stores_since
-from tests.processes import TIMEOUT_S
+from tests.compat.stores import LAST_MIXED_HOST, stores_of, stores_since
 from tests.released import before, format_of, since
 from tests.web.harness import TOKEN, Client
 
 pytestmark = pytest.mark.slow
 
 STORES = stores_since("0.3.0")
+WORKERS_OF_A_LATER_HOST = [each for each in before(LAST_MIXED_HOST) if each in since("0.4.0")]
 
 
 @pytest.fixture(scope="module")
 def run_release(tmp_path_factory, release_envs):
-    def run(release, location, role, *arguments):
-        command = [sys.executable, journal_programs.__file__, location, role, *arguments]
+    def run(release, location, role):
+        command = [sys.executable, journal_programs.__file__, location, role]
         folder, env = tmp_path_factory.mktemp("cwd"), release_envs[release]
         return json.loads(subprocess.check_output(command, cwd=folder, env=env, timeout=120))
 
@@ -51,7 +51,7 @@ def suspended_file(tmp_path_factory, run_release):
     @cache
     def write(release):
         original = tmp_path_factory.mktemp("old") / "q.db"
-        return original, run_release(release, original, "host", "suspend")
+        return original, run_release(release, original, "host")
 
     def copy(release, path):
         original, output = write(release)
@@ -64,7 +64,7 @@ def suspended_file(tmp_path_factory, run_release):
 @pytest.fixture
 def suspended(release, store, location, run_release, suspended_file):
     if store == "postgres":
-        return run_release(release, location, "host", "suspend")
+        return run_release(release, location, "host")
     return suspended_file(release, location)
 
 
@@ -153,63 +153,12 @@ def test_store_is_read_and_copied_unchanged(release, store, location, suspended,
     assert_finish(release, copy, suspended)
 
 
-@pytest.mark.parametrize(("release", "store"), STORES)
-def test_released_worker_runs_workflows_with_the_current_host(release, location, run_release):
-    with Broker(location, role="host", durability="normal") as host:
-        host.stats()
-        output = run_release(release, location, "client", "finish")
-    assert_outcomes(release, **output)
-
-
-@pytest.mark.parametrize(("release", "store"), stores_since("0.4.0"))
-def test_current_worker_finishes_the_workflows_of_a_released_worker(
-    release, location, run_release
+@pytest.mark.parametrize(("release", "store"), stores_of(WORKERS_OF_A_LATER_HOST))
+def test_workflows_that_two_releases_have_stored_finish(
+    release, location, run_release, released_process
 ):
-    with Broker(location, role="host", durability="normal") as host:
-        host.stats()
-        suspended = run_release(release, location, "client", "suspend")
+    """Up to 0.10.0, a worker could be older than its host, and then stored other records."""
+    with released_process(LAST_MIXED_HOST, location, "host") as host:
+        suspended = run_release(release, location, "client")
+        host("broker.stop()")
     assert_finish(release, location, suspended)
-
-
-@pytest.mark.parametrize(("release", "store"), stores_since("0.4.0"))
-def test_released_worker_finishes_the_workflows_of_a_current_worker(
-    release, location, run_release
-):
-    broker = Broker(location, durability="normal")
-    application = Application(broker, workflows_of(release), 0.01)
-    with broker:
-        ids = application.suspend()
-    with Broker(location, role="host", durability="normal") as host:
-        host.stats()
-        earlier = json.dumps([ids, application.effects])
-        output = run_release(release, location, "client", "finish", earlier)
-    assert_outcomes(release, **output)
-
-
-@pytest.mark.parametrize(
-    ("start", "release", "store"),
-    [pytest.param(each.values[0], *each.values, marks=each.marks) for each in STORES],
-    indirect=["start"],
-)
-def test_current_worker_runs_workflows_with_a_released_host(start, release, location):
-    start("old", "host", str(location))
-    broker = Broker(location, role="client")
-    application = Application(broker, workflows_of(release), 0.01)
-    child = application.child.call("race")
-
-    @broker.job(name="race", retry=ONCE)
-    def race():
-        first("winner", signals=["stop"], calls=[child])
-
-    @broker.job(name="async race", retry=ONCE)
-    async def async_race():
-        await afirst("winner", signals=["stop"], calls=[child])
-
-    with broker:
-        if release in before("0.5.0"):  # the workflows of later releases use `first`
-            for job in (race, async_race):
-                with pytest.raises(JobFailed, match="UnsupportedOption"):
-                    job.enqueue().result(TIMEOUT_S)
-        assert broker.jobs.list(name="child") == []
-        results = application.finish(ids := application.suspend())
-    assert_outcomes(release, ids, results, application.effects)

@@ -1,4 +1,4 @@
-"""A release and the current code share an outbox table, as during a rolling upgrade."""
+"""The current code relays the outbox rows of a release, and resolves their job ids."""
 
 import sys
 
@@ -7,7 +7,7 @@ import pytest
 from embedq.support.database_url import parse_url
 from tests import processes
 from tests.app.postgres_cluster import execute
-from tests.compat.stores import stores_since
+from tests.compat.stores import stores_of, stores_since
 
 pytestmark = pytest.mark.slow
 
@@ -52,18 +52,18 @@ with broker:
 
 
 @pytest.fixture
-def run(tmp_path, location, store, release_envs, version, released_role):
-    """A function that runs a program in a role. The outbox is in the same kind of database."""
+def run(tmp_path, location, store, release_envs, version):
+    """A function that runs a program. The outbox is in the same kind of database as the store."""
     database = ["sqlite3", "shop.db", ""]
     if store == "postgres":
         url = parse_url(location)
         execute(location, f"CREATE SCHEMA {url.schema}_shop")
         database = ["psycopg", url.address, f"-c search_path={url.schema}_shop"]
 
-    def run_program(role, program, job_id=""):
+    def run_program(program, job_id="", *, on_release=False):
         done = processes.run(
             [sys.executable, "-c", APPLICATION + program, location, *database],
-            env=release_envs[version] if role == released_role else None,
+            env=release_envs[version] if on_release else None,
             cwd=tmp_path,
             input=job_id,
             capture_output=True,
@@ -76,16 +76,29 @@ def run(tmp_path, location, store, release_envs, version, released_role):
     return run_program
 
 
-@pytest.mark.parametrize(("version", "store"), stores_since("0.3.0"))
-@pytest.mark.parametrize("released_role", ["producer", "relay"])
-def test_rows_and_job_ids_are_shared(run):
-    job_id = run("producer", PRODUCER)
-    assert run("relay", RELAY, job_id) == "{'placed': 1} v 3\n42 0\n"
-    assert run("reader", READER, job_id) == "42 1 0\n"
+def assert_relayed(run, *, by_release):
+    job_id = run(PRODUCER, on_release=True)
+    assert run(RELAY, job_id, on_release=by_release) == "{'placed': 1} v 3\n42 0\n"
+    assert run(READER, job_id) == "42 1 0\n"
 
 
 @pytest.mark.parametrize(("version", "store"), stores_since("0.5.0"))
-@pytest.mark.parametrize("released_role", ["producer", "relay"])
-def test_debounced_rows_are_shared(run):
-    job_id = run("producer", DEBOUNCING_PRODUCER)
-    assert run("relay", READER, job_id) == "42 1 0\n"
+def test_stored_rows_are_relayed(run):
+    assert_relayed(run, by_release=False)
+
+
+@pytest.mark.parametrize(("version", "store"), stores_of(["0.3.0", "0.4.0"]))
+def test_rows_of_the_first_releases_with_an_outbox_are_relayed(run):
+    """This is a separate test, because CI runs only the first case on each store."""
+    assert_relayed(run, by_release=False)
+
+
+@pytest.mark.parametrize(("version", "store"), stores_since("0.3.0"))
+def test_job_id_of_a_row_that_the_release_has_relayed_is_resolved(run):
+    assert_relayed(run, by_release=True)
+
+
+@pytest.mark.parametrize(("version", "store"), stores_since("0.5.0"))
+def test_stored_debounced_rows_are_relayed(run):
+    job_id = run(DEBOUNCING_PRODUCER, on_release=True)
+    assert run(READER, job_id) == "42 1 0\n"

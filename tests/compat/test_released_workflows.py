@@ -24,7 +24,7 @@ from embedq.web.source import FileSource
 from tests.cli.conftest import Command
 from tests.compat import workflow_programs
 from tests.compat.old_files import dump
-from tests.compat.stores import POSTGRES_RELEASES
+from tests.compat.stores import LAST_MIXED_HOST, POSTGRES_RELEASES
 from tests.compat.workflow_programs import FAILED, SUSPENDED, Application
 from tests.processes import TIMEOUT_S
 from tests.released import format_of, since
@@ -57,15 +57,16 @@ def released_file(tmp_path_factory, release_envs, release):
 
 
 @pytest.fixture(scope="module")
-def released_worker(tmp_path_factory, release_envs, release):
-    """The same workflows, which the release has run as a client of the current host."""
+def file_of_two_releases(tmp_path_factory, release_envs, release, released_process):
+    """The same workflows, which the release has run as a client of a later host."""
     path = tmp_path_factory.mktemp("mixed") / "q.db"
-    with Broker(path, role="host", durability="normal") as host:
-        host.stats()
-        return run_release(path, release_envs[release], "client")
+    with released_process(LAST_MIXED_HOST, path, "host") as host:
+        written = run_release(path, release_envs[release], "client")
+        host("broker.stop()")
+    return written
 
 
-@pytest.fixture(params=["released_file", "released_worker"])
+@pytest.fixture(params=["released_file", "file_of_two_releases"])
 def stored(request, path, release):
     source = request.getfixturevalue(request.param)
     return source._replace(path=shutil.copy(source.path, path))

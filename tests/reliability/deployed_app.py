@@ -1,4 +1,4 @@
-"""The application of the rolling deploy, which runs unchanged on every release since 0.4.0.
+"""The application of the rolling deployment. APP_VERSION stands for the version of its code.
 
 `embedq run` starts a worker. As a script, it is a web process that enqueues until SIGTERM.
 Each line of the file `journal` has a process id, an event, the tag of a job and a detail.
@@ -11,6 +11,8 @@ import time
 from itertools import count
 
 import embedq
+
+VERSION = os.environ["APP_VERSION"]
 
 broker = embedq.Broker()
 journal = os.open("journal", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -37,11 +39,11 @@ def produce():
     for number in count():
         tag = f"{os.getpid()}-{number}"
         long.enqueue(tag)
-        record("confirmed", tag, embedq.__file__)
+        record("confirmed", tag, VERSION)
         tags = [f"{tag}-{each}" for each in range(20)]
         broker.jobs.enqueue_many([short.call(each) for each in tags])
         for each in tags:
-            record("confirmed", each, embedq.__file__)
+            record("confirmed", each, VERSION)
         if stopping.wait(0.2):
             broker.stop()
             return

@@ -1,6 +1,7 @@
-"""Build a message body from a description, put it, and report what consumers receive.
+"""Build message bodies from descriptions, store them, and report what consumers receive.
 
-As a script, this module reads one description per line. It uses only the API of release 0.1.0.
+As a script, this module takes a database, and reads a JSON list of descriptions. It uses only the
+API of release 0.1.0.
 """
 
 import dataclasses
@@ -8,7 +9,6 @@ import enum
 import json
 import sys
 import warnings
-from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import product
@@ -21,6 +21,9 @@ import pydantic
 from pydantic import AliasChoices, AliasPath, BaseModel, Field
 
 import embedq
+
+#: The kinds of producer and consumer.
+KINDS = ("typed", "untyped")
 
 
 @dataclasses.dataclass
@@ -138,22 +141,34 @@ def build(field, value, wrappers):
     return annotation, body
 
 
-def deliver(broker, case):
-    """Return the bodies that arrive, for typed and untyped producers and consumers."""
-    received = {}
-    with warnings.catch_warnings(action="ignore"), suppress(pydantic.PydanticUserError):
+def send(broker, case, producer):
+    with warnings.catch_warnings(action="ignore"):
         annotation, body = build(*case)
-        types = {"typed": annotation, "untyped": None}
-        for producer, consumer in product(types, types):
-            with suppress(Exception):  # The releases do not always raise InvalidPayload.
-                broker.queue("q", types[producer]).put(body)
-                delivery = broker.queue("q", types[consumer]).get(0, auto_ack=True)
-                received[f"{producer} to {consumer}"] = repr(delivery.body)
-    return received
+        broker.queue("q", annotation if producer == "typed" else None).put(body)
+
+
+def receive(broker, case, consumer):
+    """Return the `repr` of the next body, as a "typed" or an "untyped" consumer receives it."""
+    with warnings.catch_warnings(action="ignore"):
+        annotation, _ = build(*case)
+        queue = broker.queue("q", annotation if consumer == "typed" else None)
+        return repr(queue.get(0, auto_ack=True).body)
+
+
+def store(broker, cases):
+    """Store each body that this version can deliver. Yield its case, consumer and value."""
+    with embedq.Broker(":memory:") as trial:
+        for case, producer, consumer in product(cases, KINDS, KINDS):
+            try:
+                send(trial, case, producer)
+                value = receive(trial, case, consumer)
+            except Exception:  # noqa: BLE001 - the releases do not always raise InvalidPayload
+                trial.queue("q").purge()
+            else:
+                send(broker, case, producer)
+                yield case, consumer, value
 
 
 if __name__ == "__main__":
-    print(embedq.__version__, flush=True)  # noqa: T201
-    with embedq.Broker(":memory:") as opened:
-        for line in sys.stdin:
-            print(json.dumps(deliver(opened, json.loads(line))), flush=True)  # noqa: T201
+    with embedq.Broker(sys.argv[1], durability="normal") as opened:
+        json.dump(list(store(opened, json.load(sys.stdin))), sys.stdout)

@@ -1,4 +1,4 @@
-"""A web process and two workers on PostgreSQL are upgraded one at a time, while jobs run."""
+"""A web process and two workers on PostgreSQL are replaced one at a time, while jobs run."""
 
 import os
 import shutil
@@ -15,10 +15,10 @@ from tests.app.postgres_cluster import execute
 from tests.polling import wait_until
 from tests.processes import PYTHONPATH, TIMEOUT_S, kill
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.reliability, pytest.mark.slow]
 
-APPLICATION = Path(__file__).with_name("rolling_app.py")
-WEB, WORKER = ["rolling_app.py"], ["-m", "embedq", "run", "rolling_app:broker"]
+APPLICATION = Path(__file__).with_name("deployed_app.py")
+WEB, WORKER = ["deployed_app.py"], ["-m", "embedq", "run", "deployed_app:broker"]
 
 
 class Deployment:
@@ -30,14 +30,15 @@ class Deployment:
         (folder / "journal").touch()
         shutil.copy(APPLICATION, folder)
 
-    def start(self, arguments, env):
+    def start(self, arguments, version):
         """Start a process, and wait until it has enqueued or run a job."""
         disk = self._stack.enter_context(TemporaryDirectory())
+        variables = {"PYTHONPATH": PYTHONPATH, "APP_VERSION": version, "XDG_RUNTIME_DIR": disk}
         with self.log.open("a") as log:
             process = subprocess.Popen(
                 [sys.executable, *arguments],
                 cwd=self._folder,
-                env={**env, **self._settings, "XDG_RUNTIME_DIR": disk},
+                env=os.environ | self._settings | variables,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -71,21 +72,18 @@ class Deployment:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    ("release", "route"), [("0.5.0", "database"), ("0.4.0", "tcp"), ("0.5.0", "tcp")]
-)
+@pytest.mark.parametrize("route", ["database", "tcp"])
 @pytest.mark.parametrize("first", ["web", "workers"])
-def test_every_job_runs_once(tmp_path, postgres_url, release_envs, release, route, first):
+def test_every_job_runs_once(tmp_path, postgres_url, route, first):
     settings = {"EMBEDQ_PATH": postgres_url}
     if route == "database":
         settings["EMBEDQ_ENDPOINT"] = "off"
-    old_env, new_env = release_envs[release], {**os.environ, "PYTHONPATH": PYTHONPATH}
     with ExitStack() as stack:
         deployment = Deployment(stack, tmp_path, settings)
         roles = [WEB, WORKER, WORKER]
-        processes = [deployment.start(role, old_env) for role in roles]
+        processes = [deployment.start(role, "1") for role in roles]
         for index in (0, 1, 2) if first == "web" else (1, 2, 0):
-            old, processes[index] = processes[index], deployment.start(roles[index], new_env)
+            old, processes[index] = processes[index], deployment.start(roles[index], "2")
             deployment.stop(old)
             deployment.wait_for_work(*processes)
         web, *workers = processes
@@ -94,7 +92,7 @@ def test_every_job_runs_once(tmp_path, postgres_url, release_envs, release, rout
         wait_until(lambda: dict(deployment.events("ran")).keys() >= set(confirmed), interval=0.1)
         for worker in workers:
             deployment.stop(worker)
-    assert len(set(confirmed.values())) == 2, "both versions must have enqueued"
+    assert set(confirmed.values()) == {"1", "2"}, "both versions must have enqueued"
     assert Counter(deployment.events("ran")) == Counter((tag, "1") for tag in confirmed)
     assert execute(postgres_url, "SELECT count(*) FROM dead") == [(0,)]
     assert "Traceback" not in deployment.log.read_text()
