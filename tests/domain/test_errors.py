@@ -52,6 +52,7 @@ def test_only_transient_errors_are_retryable():
         "QueuePaused",
         "StoreBusy",
         "StoreFull",
+        "WrongVersion",
     }
 
 

@@ -35,4 +35,5 @@ def test_public_names_exist_and_are_unique():
 
 
 def test_version_has_three_components():
-    assert re.fullmatch(r"\d+\.\d+\.\d+", embedq.__version__)
+    """Between releases, the version also has a development suffix."""
+    assert re.fullmatch(r"\d+\.\d+\.\d+(\.dev\d+)?", embedq.__version__)
