@@ -17,12 +17,22 @@ from tests.compat.stores import stores_since
 pytestmark = pytest.mark.slow
 
 RANDOM_CASES = 5000 if os.environ.get("EMBEDQ_TEST_LONG") else 200
-#: For each container, a release can deliver these.
+#: These fields are stored in every container.
 SIMPLE_FIELDS = ("int", "dict", "json")
 
 
 def simple_cases():
     return [[field, field, [wrapper]] for field, wrapper in product(SIMPLE_FIELDS, WRAPPERS)]
+
+
+def is_refused(release, case):
+    """Return whether a release refuses a simple case. 0.2.0 refused bodies that JSON changes."""
+    field, _, (wrapper,) = case
+    return release == "0.2.0" and (
+        wrapper == "excluded"
+        or (field == "dict" and wrapper not in {"list", "dict", "any"})
+        or (field, wrapper) == ("json", "custom dump")
+    )
 
 
 def nested_and_mistyped_cases():
@@ -46,7 +56,8 @@ def test_stored_bodies_keep_their_values(release_envs, release, location, tmp_pa
     assert done.returncode == 0, done.stderr
     stored = json.loads(done.stdout)
     cases = [case for case, _, _ in stored]
-    assert [case for case in simple_cases() if case not in cases] == []
+    for case in simple_cases():
+        assert (case not in cases) == is_refused(release, case), case
     with Broker(location, durability="normal") as broker:
         for case, consumer, expected in stored:
             assert stored_bodies.receive(broker, case, consumer) == expected, (case, consumer)
