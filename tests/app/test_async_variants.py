@@ -16,7 +16,7 @@ CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery]
 REASONS = {
     **dict.fromkeys(
         """
-        Broker.queue Broker.add_consumer Broker.add_service Broker.accompany Broker.listen
+        Broker.queue Broker.add_consumer Broker.add_service Broker.listen
         Broker.override Broker.on Queue.consumer Queue.watch_folder
         Broker.on_worker_start Broker.on_worker_stop Broker.around_handler
         Broker.job Broker.schedule Broker.outbox Broker.on_failure Broker.propagate
@@ -26,7 +26,6 @@ REASONS = {
     "Broker.start": "use `async with broker`",
     "Broker.run": "use `async with broker`",
     "Broker.forked_in_child": "a fork hook",
-    "Broker.opened": "does not block",
     "Broker.wait_until_served": "used by synchronous startup code",
     "Broker.close_at_exit": "runs at interpreter exit, without an event loop",
     "Queue.spark_options": "the Spark API is blocking anyway",

@@ -272,7 +272,7 @@ def test_subscription_limit_is_reported(broker, open_clients):
 
 def test_disconnect_during_removal_does_not_stop_other_notifications(queue, ws, monkeypatch):
     def notify_after_disconnect(subscribers):
-        subscribers[0].session.connection.channel.connection_lost(None)
+        subscribers[0].session.connection.stream.connection_lost(None)
         notify_removed(subscribers)
 
     monkeypatch.setattr(commands, "notify_removed", notify_after_disconnect)
