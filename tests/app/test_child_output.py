@@ -2,22 +2,17 @@
 
 import ast
 import os
-import subprocess
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
 import embedq
 from embedq import Broker
-from embedq.app.settings import check_arguments, resolve
-from embedq.app.sidecar_launcher import make_config
 from embedq.errors import NotAnEmbedqFile
-from embedq.limits import Limits
 from tests.app.blocking_worker import command
 from tests.cli.dev_project import Project
-from tests.processes import PYTHONPATH, STARTUP, TIMEOUT_S, kill, kill_after, lines_until, run
+from tests.processes import PYTHONPATH, STARTUP, TIMEOUT_S, kill, lines_until, run
 
 #: Lines that resemble responses, more than a pipe holds, and unfinished and buffered lines.
 NOISE = """
@@ -104,18 +99,3 @@ def test_child_of_embedq_dev(noisy, tmp_path, monkeypatch):
     finally:
         kill(project.process)
         project.process.wait(TIMEOUT_S)
-
-
-@pytest.mark.slow
-def test_application_of_an_earlier_release_gets_the_response_on_standard_output(tmp_path):
-    settings = resolve(check_arguments({"path": tmp_path / "q.db"})).with_absolute_paths()
-    config = msgspec.to_builtins(make_config(settings, Limits()))
-    del config["response_pipe"]
-    arguments = [sys.executable, "-m", "embedq.app.sidecar"]
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as sidecar:
-        with kill_after(sidecar):
-            sidecar.stdin.write(msgspec.json.encode(config) + b"\n")
-            sidecar.stdin.flush()
-            output = sidecar.stdout.read()
-        kill(sidecar)
-    assert output.strip() == b"null"

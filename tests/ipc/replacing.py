@@ -14,7 +14,7 @@ broker = Broker(sys.argv[1], role="host")
 for name in sys.argv[2:]:
     broker.queue(name)
 with broker:
-    getattr(broker, "wait_until_served", lambda: None)()  # 0.1.0 lacks it
+    broker.wait_until_served()
     print("ready", flush=True)
     for line in sys.stdin:
         exec(line)
@@ -23,11 +23,11 @@ with broker:
 
 
 @contextmanager
-def host(path, *queues, env=None, is_killed=False):
+def host(path, *queues, is_killed=False):
     """Host `path`, whose `queues` are created in order. Yield a function that runs a statement."""
     command = [sys.executable, "-c", _HOST, str(path), *queues]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, cwd=path.parent, env=env, text=True, **pipes) as process:
+    with subprocess.Popen(command, cwd=path.parent, text=True, **pipes) as process:
 
         def run(statement):
             print(statement, file=process.stdin, flush=True)

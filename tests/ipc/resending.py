@@ -61,7 +61,7 @@ class Resender:
         return "jobs", seq, lease.counter
 
     def frame(self, method: str, *args: Any, **kwargs: Any) -> protocol.Call:
-        """Build a call as a released client does, without a bound."""
+        """Build a call without `upto`, so that the host determines the bound of a purge."""
         values = method_specs()[method].positional_arguments(args, kwargs)
         return protocol.Call(self.peer.n(), method, msgspec.Raw(msgspec.msgpack.encode(values)))
 

@@ -9,8 +9,7 @@ from collections import deque
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from embedq.ipc import database_link
-from embedq.ipc.cipher import LEGACY, VERSION
+from embedq.ipc.cipher import VERSION
 from embedq.ipc.database_link import WINDOW, Channel, Kind, Link, Packet
 from embedq.ipc.protocol import ProtocolError
 from embedq.storage.postgres.notifications import PAYLOAD_BYTES
@@ -67,15 +66,15 @@ def test_message_above_the_limit_is_refused_before_its_end():
         receiver.receive(second)
 
 
-@pytest.mark.parametrize("version", [VERSION, LEGACY], ids=["AES-SIV", "legacy"])
-def test_payload_reveals_nothing_and_cannot_be_changed(version):
-    def decrypt(sealed, version=version):
+def test_payload_reveals_nothing_and_cannot_be_changed():
+    def decrypt(sealed, version=VERSION):
         return CHANNEL.decrypt(version + base64.b64encode(sealed))
 
-    packet = Packet(Kind.END, 7, 8, data=b"card number" * 3, cipher=version)
+    packet = Packet(Kind.END, 7, 8, data=b"card number" * 3)
     sealed = base64.b64decode(CHANNEL.encrypt(packet))
     assert decrypt(sealed) == packet
-    assert decrypt(sealed, VERSION if version == LEGACY else LEGACY) is None
+    assert decrypt(sealed, version=b"") is None
+    assert decrypt(sealed, version=b"\x02") is None
     assert b"card" not in sealed
     following = base64.b64decode(CHANNEL.encrypt(packet._replace(position=1)))
     assert sealed[-8:] != following[-8:]
@@ -83,34 +82,22 @@ def test_payload_reveals_nothing_and_cannot_be_changed(version):
         assert decrypt(sealed[:at] + bytes([sealed[at] ^ 1]) + sealed[at + 1 :]) is None
         assert decrypt(sealed[:at]) is None
     for each in (b"", b"a", b"not base64!", "é".encode()):
-        assert CHANNEL.decrypt(version + each) is None
+        assert CHANNEL.decrypt(VERSION + each) is None
 
 
-#: Release 0.5.0 produced these channel names and payloads.
-LEGACY_ANSWERS = [
-    (
-        0,
-        Packet(Kind.OPEN, 7, cipher=LEGACY),
-        "embedq_862eb0fe39d7f79f48b7b9b6fecd36bd",
-        b"fiz3V4rV2MekuT/xWnaJv0D90ECLpE3scwvq1sK+NP+XixkS7wItjmvvG4wBOaN9Zg==",
-    ),
-    (
-        7,
-        Packet(Kind.END, 7, 8, 9, 10, b"card number", LEGACY),
-        "embedq_147ec04c3e9ec5b2181b6b101afeffff",
-        b"bYNZm1IJITlGhnJFO5gTVX/Ma0ONayFnAXq1f9Di/0UCHYRBF/1pBYSZbBCGlsd15GAHEhrnejb+Fp92",
-    ),
-]
+@pytest.mark.parametrize(
+    ("client", "name"),
+    [
+        (0, "embedq_862eb0fe39d7f79f48b7b9b6fecd36bd"),
+        (7, "embedq_147ec04c3e9ec5b2181b6b101afeffff"),
+    ],
+)
+def test_channel_names_are_fixed(client, name):
+    """A host must receive the Hello of another release in order to refuse it."""
+    assert Channel(SECRET, "embedq", 1, client).name == name
 
 
-@pytest.mark.parametrize(("client", "packet", "name", "payload"), LEGACY_ANSWERS)
-def test_legacy_format_has_the_known_answers(client, packet, name, payload):
-    channel = Channel(SECRET, "embedq", 1, client)
-    assert (channel.name, channel.encrypt(packet)) == (name, payload)
-    assert channel.decrypt(payload) == packet
-
-
-def test_default_format_is_aes_siv_with_a_key_from_hkdf():
+def test_format_is_aes_siv_with_a_key_from_hkdf():
     extracted = hmac.digest(bytes(32), SECRET, "sha256")  # RFC 5869
     first = hmac.digest(extracted, b"\x01route embedq 1 0\x01", "sha256")
     second = hmac.digest(extracted, first + b"\x01route embedq 1 0\x02", "sha256")
@@ -119,26 +106,10 @@ def test_default_format_is_aes_siv_with_a_key_from_hkdf():
     assert (payload[:1], plain) == (b"\x01", struct.pack("!BQQQQ", 3, 7, 8, 9, 10) + b"data")
 
 
-@pytest.mark.parametrize("host_has_package", [True, False])
-@pytest.mark.parametrize("client_has_package", [True, False])
-def test_host_accepts_only_the_best_common_cipher(
-    monkeypatch, host_has_package, client_has_package
-):
-    def channel(has_package):
-        monkeypatch.setattr(database_link, "has_aes_siv", lambda: has_package)
-        return Channel(SECRET, "embedq", 1)
-
-    host, client = channel(host_has_package), channel(client_has_package)
-    payloads = map(client.encrypt, client.requests(7, is_first=False))
-    accepted = [each.cipher for each in map(host.decrypt, payloads) if each]
-    assert accepted == [VERSION if host_has_package and client_has_package else LEGACY]
-
-
-def test_link_ignores_packets_with_another_cipher():
+def test_link_owns_only_the_packets_with_its_nonce():
     link = Link(7, 8)
-    link.cipher = VERSION
     assert link.owns(link.packet(Kind.ACK))
-    assert not link.owns(link.packet(Kind.ACK)._replace(cipher=LEGACY))
+    assert not link.owns(Link(7, 9).packet(Kind.ACK))
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from embedq.ipc.client.connection import result_of
 from tests.ipc.tcp import free_port, make_keys
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of
-from tests.released import VERSIONS
 
 # It exits when its input ends. A line of input names the error with which its store stops.
 HOST = """
@@ -37,14 +36,13 @@ MESSAGES = 60
 
 
 class HostProcess:
-    def __init__(self, stack, path, options="{}", env=None):
+    def __init__(self, stack, path, options="{}"):
         self.process = subprocess.Popen(
             [sys.executable, "-c", HOST, path, options],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             text=True,
-            env=env,
             cwd=path.parent,
         )
         stack.enter_context(self.process)
@@ -103,28 +101,24 @@ def deferred_or_reported(broker):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "role", "error", "release"),
+    ("kind", "role", "error"),
     [
-        ("thread", "client", StoreFailed, None),
-        ("thread", "auto", StoreFailed, VERSIONS[0]),
-        ("async", "client", StoreCorrupt, None),
-        ("batch", "auto", StoreFailed, None),
-        ("process", "client", StoreFailed, None),
-        ("thread", "tcp", StoreCorrupt, None),
-        ("async", "auto", StoreFailed, "0.2.0"),
-        ("thread", "client", StoreFailed, "0.1.0"),
+        ("thread", "client", StoreFailed),
+        ("thread", "auto", StoreFailed),
+        ("async", "client", StoreCorrupt),
+        ("batch", "auto", StoreFailed),
+        ("process", "client", StoreFailed),
+        ("thread", "tcp", StoreCorrupt),
+        ("async", "auto", StoreFailed),
     ],
 )
-def test_consumer_continues_with_the_next_host(
-    request, stack, path, *, kind, role, error, release
-):
+def test_consumer_continues_with_the_next_host(monkeypatch, stack, path, *, kind, role, error):
     folder, options = path.parent, "{}"
-    request.getfixturevalue("monkeypatch").setenv("FAILED_HOST_DATABASE", str(path))
+    monkeypatch.setenv("FAILED_HOST_DATABASE", str(path))
     if role == "tcp":
         endpoint, keys = f"tcp://127.0.0.1:{free_port()}", make_keys(folder / "keys", "worker")
         options = f'{{"endpoint": "{endpoint}", "keys": "{keys}"}}'
-    env = release and request.getfixturevalue("release_envs")[release]
-    host = HostProcess(stack, path, options, env)
+    host = HostProcess(stack, path, options)
     broker = (
         Broker(endpoint, keys=keys / "worker.secret") if role == "tcp" else Broker(path, role=role)
     )

@@ -7,7 +7,6 @@ from typing import get_args
 
 import msgspec
 import pytest
-from embedq.ipc.rows import Row as WireRow
 from hypothesis import given, strategies as st
 
 from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Disposition, Nack, Rejected
@@ -26,6 +25,7 @@ from embedq.ipc.protocol import (
     error_from_wire,
     error_to_wire,
 )
+from embedq.ipc.same_release import UNNAMED
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
@@ -33,7 +33,8 @@ from embedq.storage.rows import Row, Stored
 from tests.ipc.samples import queue, wire_lease
 
 INTS = st.integers(-(1 << 63), (1 << 63) - 1)
-ROW = WireRow(0, 1 << 31, 9, 1, None, "key", None, b"\x80", b"body", "dedup", 1 << 50)
+ROW = Row(0, 1 << 31, 9, 1, None, "key", None, b"\x80", b"body", "dedup", 1 << 50)
+UNIQUE_ROW = ROW._replace(unique_key="unique", unique_until_start=True, max_delay_ms=7)
 STORED = Stored(1, 2, 3, 4, 5, 6, None, 8, "key", None, None, bytes(range(256)))
 LEASE = protocol.WireLease(1, 2, -1, 30_000, 0, suspect=True, message=STORED)
 DISPOSITION = protocol.WireDisposition(
@@ -42,12 +43,13 @@ DISPOSITION = protocol.WireDisposition(
 TOKEN = protocol.LeaseToken(1, 2, 1 << 62)
 
 REQUESTS: list[protocol.AnyRequest] = [
-    protocol.Hello([1, 2], bytes(16), "näme", 7),
+    protocol.Hello("1.2.3", bytes(16), "näme", 7),
     protocol.Hello(
-        [1], bytes(16), "", 7, 3, [protocol.HeldLease(1, 2, 3, started=True)], "/m", bytes(16)
+        "1.2.3", bytes(16), "", 7, 3, [protocol.HeldLease(1, 2, 3, started=True)], "/m", bytes(16)
     ),
     protocol.Put(1, 2, 3, [b"", b"x" * 1000], 4),
-    protocol.PutRows(1, 2, [ROW, ROW], None, 5),
+    protocol.PutRows(1, 2, [ROW, UNIQUE_ROW], None, 5),
+    protocol.PutBatches(1, [(2, [ROW, UNIQUE_ROW]), (3, [ROW])], None, 5),
     protocol.SettleAndClaim(1, []),
     protocol.SettleAndClaim(1, [DISPOSITION, DISPOSITION], 2, 3, None, 4, keep=True, seen=5),
     protocol.Cancel(1),
@@ -59,7 +61,7 @@ REQUESTS: list[protocol.AnyRequest] = [
     protocol.Report(9, [protocol.WireDisposition(1, 2, 3, times=(4, 5))], [6], [7], 8),
 ]
 RESPONSES: list[protocol.AnyResponse] = [
-    protocol.Welcome(1, 2, 3, 4, bytes(16), 5, [(0, 9)], 6),
+    protocol.Welcome(1, 2, 3, bytes(16), 4, 5, 6, [(0, 9)], 7, (8, 9)),
     protocol.PutResult(1, 2),
     protocol.PutRowsResult(1, [2, 3], [1]),
     protocol.SettleAndClaimResult(1, [LEASE, LEASE], [0]),
@@ -95,6 +97,13 @@ def test_frames_round_trip_singly_and_in_batches() -> None:
         decoded = protocol.decode_responses(protocol.encode(responses))
         assert [type(each) for each in decoded] == [type(each) for each in responses]
         assert is_same(decoded, responses)
+
+
+def test_rows_are_decoded_with_all_their_options() -> None:
+    frames = [protocol.PutRows(1, 2, [UNIQUE_ROW]), protocol.PutBatches(3, [(4, [UNIQUE_ROW])])]
+    put_rows, put_batches = protocol.decode_requests(protocol.encode(frames))
+    assert [put_rows, put_batches] == frames
+    assert type(put_rows.rows[0]) is type(put_batches.batches[0][1][0]) is Row
 
 
 @given(st.lists(st.tuples(INTS, INTS, st.lists(st.binary(), max_size=5), INTS), max_size=5))
@@ -137,11 +146,21 @@ def test_deep_nesting_huge_lengths_and_trailing_data_are_rejected(data: bytes) -
     assert caught.value.code == "protocol_error"
 
 
-def test_trailing_fields_are_optional() -> None:
-    newer = msgspec.msgpack.encode([[2, 1, 7, 0, [b"x"], 3, "new", 4]])
-    assert protocol.decode_requests(newer) == [protocol.Put(1, 7, 0, [b"x"], 3)]
-    older = msgspec.msgpack.encode([[2, 1, 7, 0, [b"x"]]])
-    assert protocol.decode_requests(older) == [protocol.Put(1, 7, 0, [b"x"])]
+@pytest.mark.parametrize(
+    ("frames", "release"),
+    [
+        ([protocol.Hello("1.2.3", bytes(16), "name", 7)], "1.2.3"),
+        ([[1, "9.0.0", {"unknown": "field"}]], "9.0.0"),
+        ([[1, [2, 1], bytes(16), "name", 7]], UNNAMED),
+        ([protocol.Bye(1)], None),
+        ([[1]], None),
+        ([], None),
+    ],
+)
+def test_release_is_read_from_a_hello_of_any_layout(
+    frames: list[object], release: str | None
+) -> None:
+    assert protocol.release_of(msgspec.msgpack.encode(frames)) == release
 
 
 def test_frame_tags_are_unique() -> None:

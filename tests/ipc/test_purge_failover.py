@@ -1,4 +1,4 @@
-"""A purge whose host is killed keeps its bound, also with a released host or client."""
+"""A purge whose host is killed keeps its bound."""
 
 import subprocess
 import sys
@@ -47,30 +47,23 @@ with embedq.Broker(sys.argv[1], role="client") as broker:
 """
 
 
-@pytest.mark.parametrize(
-    ("host", "client"),
-    [(None, None), ("0.5.0", None), (None, "0.5.0"), ("0.4.0", None), (None, "0.4.0")],
-)
-def test_purge_spares_later_messages_when_its_host_is_killed(path, release_envs, host, client):
-    def start(source, release):
+def test_purge_spares_later_messages_when_its_host_is_killed(path):
+    def start(source):
         command, pipe = [sys.executable, "-c", source, path, str(COUNT)], subprocess.PIPE
-        env = release_envs.get(release)
-        process = subprocess.Popen(
-            command, cwd=path.parent, env=env, stdin=pipe, stdout=pipe, text=True
-        )
+        process = subprocess.Popen(command, cwd=path.parent, stdin=pipe, stdout=pipe, text=True)
         stack.enter_context(process)
         stack.callback(process.kill)
         return process
 
     with ExitStack() as stack:
-        first = start(HOST, host)
+        first = start(HOST)
         assert line_of(first) == "ready\n"
         wait_until(lambda: find_host(path))
-        purging = start(CLIENT, client)
+        purging = start(CLIENT)
         assert (line_of(first), line_of(purging)) == ("stopped\n", "put\n")
         first.kill()
         first.wait(TIMEOUT_S)
         queue = stack.enter_context(Broker(path, role="host")).queue("q")
         count = int(line_of(purging))
         assert [each.body for each in queue.peek(COUNT)] == [b"new"] * 2
-        assert count == (COUNT if host is None else COUNT - PURGE_BATCH)  # a release has no record
+        assert count == COUNT

@@ -19,6 +19,7 @@ from embedq.errors import (
     StoreFailed,
 )
 from embedq.ipc import published_host
+from embedq.ipc.cipher import require_aes_siv
 from embedq.ipc.keys import pair_of
 from embedq.support.database_url import parse_url
 from tests.app.postgres_cluster import execute, on_another_machine
@@ -126,6 +127,15 @@ def test_missing_driver(monkeypatch, role):
     assert "psycopg" in error_of(MissingExtra, "postgresql://127.0.0.1/shop", role=role).hint
 
 
+@every_role
+def test_missing_cryptography(postgres_url, monkeypatch, role):
+    monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
+    require_aes_siv.cache_clear()
+    error = error_of(MissingExtra, postgres_url, role=role)
+    assert "needs the package cryptography" in error.message
+    assert "cryptography" in error.hint
+
+
 @pytest.fixture
 def pgbouncer():
     return shutil.which("pgbouncer") or pytest.skip("pgbouncer is not installed")
@@ -161,21 +171,6 @@ def test_session_pooler(postgres, postgres_url, pgbouncer, monkeypatch):
             host.stop()
             successor.queue("q").put(b"2")
             assert [each.body for each in successor.queue("q").peek(5)] == [b"1", b"2"]
-
-
-@pytest.mark.parametrize(
-    ("address", "remedy"), [("127.0.0.1", "network address"), ("localhost", "allow connections")]
-)
-def test_unreachable_host_of_an_earlier_release(postgres_url, monkeypatch, address, remedy):
-    with Broker(postgres_url):
-        monkeypatch.setattr(roles, "CONNECT_TIMEOUT_S", 0.1)
-        endpoint = f"tcp://{address}:{free_port()}"
-        execute(postgres_url, f"UPDATE host SET endpoint='{endpoint}'")
-        monkeypatch.setattr(published_host, "_DATABASE_ROUTE_FORMAT", 99)
-        error = error_of(NoHost, on_another_machine(postgres_url))
-    assert endpoint in error.message
-    assert remedy in error.hint
-    assert "upgrade embedq" in error.hint
 
 
 def test_client_without_a_host(postgres_url, monkeypatch):

@@ -60,7 +60,7 @@ def test_request_gets_its_response(scripted: ScriptedHosts) -> None:
 @pytest.mark.parametrize("reads", range(2))
 def test_start_handles_a_disconnect_right_after_welcome(reads: int) -> None:
     connection = with_attribute_race(Connection, "welcome", reads)(lambda: None, hello)
-    connection.welcome = welcome = protocol.Welcome(1, 1, 7, 1, bytes(16), 0)
+    connection.welcome = welcome = protocol.Welcome(1, 7, 1, bytes(16), 0, max_bytes=1, epoch_id=1)
     connection._connected.set()
     connection.start_background = lambda: None
     if reads:
@@ -280,15 +280,14 @@ def test_malformed_response_fails_sent_requests_and_reconnects(
     assert again.error is None
 
 
-def test_version_refusal_is_permanent(scripted: ScriptedHosts) -> None:
+def test_version_refusal_of_the_first_handshake_is_permanent(scripted: ScriptedHosts) -> None:
     host = scripted.host()
     connection = scripted.connection()
     host.get(protocol.Hello)
-    host.send(protocol.Refused("wrong_version", "the host speaks 9", [9]))
+    host.send(protocol.Refused(WrongVersion.code, "the host runs embedq 9.0.0"))
     wait_until(lambda: connection.closed)
-    with pytest.raises(WrongVersion, match="the host speaks 9") as reported:
+    with pytest.raises(WrongVersion, match=r"the host runs embedq 9\.0\.0"):
         put(connection)
-    assert "[9]" in str(getattr(reported.value, "hint", ""))
 
 
 def test_close_sends_bye_and_fails_pending_requests(scripted: ScriptedHosts) -> None:

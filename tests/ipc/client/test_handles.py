@@ -113,7 +113,11 @@ class Client(RemoteEngine):
     def reconnect(self) -> None:
         """Simulate a handshake that changes the lease's counter."""
         self.held_leases.present()
-        self._on_welcome(protocol.Welcome(1, 2, 1, 1, bytes(16), 0, [(0, NEW)], 4))
+        self._on_welcome(
+            protocol.Welcome(
+                2, 1, 1, bytes(16), 0, max_bytes=1, epoch_id=2, tokens=[(0, NEW)], marks=4
+            )
+        )
 
 
 @pytest.fixture

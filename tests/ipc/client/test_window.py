@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections import deque
-from contextlib import closing
 
 import msgspec
 import pytest
@@ -15,10 +14,8 @@ from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.request_table import PendingRequest, RequestTable
 from embedq.ipc.client.window import SendWindow
 from embedq.ipc.host.router import RouterSocket
-from tests.ipc.released_host import host as released_host
 from tests.polling import async_wait_until, wait_until
 from tests.processes import TIMEOUT_S
-from tests.released import VERSIONS
 from tests.routes import socket_only
 
 WINDOW = 4 << 20
@@ -106,7 +103,7 @@ def test_next_host_gets_a_whole_window_and_no_forgotten_put(peers, scripted):
     assert [host.get(protocol.Put).n for _ in puts[3:]] == [each.n for each in puts[3:]]
 
 
-def test_put_that_an_earlier_host_was_sent_is_not_forgotten(peers, scripted):
+def test_put_that_the_previous_host_was_sent_is_not_forgotten(peers, scripted):
     host, connection = peers
     puts = [put(connection) for _ in range(6)]
     refuse(host, received_until(host, protocol.Call)[1])
@@ -131,7 +128,7 @@ def test_put_is_not_forgotten_while_there_is_no_host(peers):
     ("build", "is_forgotten"),
     [
         (lambda n, _: protocol.PutRows(n, 1, []), True),
-        (lambda n, _: protocol.Call(n, protocol.PUT_BATCHES, msgspec.Raw(b"\x90")), True),
+        (lambda n, _: protocol.PutBatches(n, []), True),
         (lambda n, _: protocol.Call(n, "purge", msgspec.Raw(b"\x90")), False),
         (lambda n, _: protocol.SettleAndClaim(n, []), False),
     ],
@@ -273,20 +270,15 @@ def test_puts_that_wait_for_a_full_queue_do_not_block_other_calls(host, client):
     assert sorted(asyncio.run(put_and_consume())) == [b"0", b"1", b"2", b"3", b"4", b"f"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS)
-def test_released_host_reopens_the_window(tmp_path, release_envs, release):
-    path = tmp_path / "q.db"
-    with released_host(path, release_envs[release]), closing(RemoteEngine(path)) as client:
-        client.open(TIMEOUT_S)
-        queue = client.declare("orders", {"max_length": 1})
-        client.put(queue, b"first")
+def test_host_reopens_the_window_while_every_put_waits(client):
+    queue = client.declare("orders", {"max_length": 1})
+    client.put(queue, b"first")
 
-        async def call_behind_waiting_puts():
-            puts = [asyncio.create_task(client.aput(queue, BODY)) for _ in range(7)]
-            await asyncio.sleep(0)  # which queues them
-            assert await client.acall("queues")
-            assert not any(each.done() for each in puts)
+    async def call_behind_waiting_puts():
+        puts = [asyncio.create_task(client.aput(queue, BODY)) for _ in range(7)]
+        await asyncio.sleep(0)  # which queues them
+        assert await client.acall("queues")
+        assert not any(each.done() for each in puts)
 
-        asyncio.run(call_behind_waiting_puts())
-        assert client.handshakes == 1
+    asyncio.run(call_behind_waiting_puts())
+    assert client.handshakes == 1

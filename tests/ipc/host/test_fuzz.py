@@ -17,6 +17,7 @@ import pytest
 
 from embedq.ipc import protocol
 from embedq.storage.rows import Row
+from embedq.version import __version__
 from tests.ipc.conftest import Host
 from tests.ipc.peer import DatabasePeer, Peer
 from tests.polling import wait_until
@@ -47,7 +48,7 @@ def messages(host: Host, rng: random.Random) -> Iterator[bytes | list[bytes]]:
         protocol.AutoRenew(token, on=True),
         protocol.Call(5, "info", msgspec.Raw(msgspec.msgpack.encode(["fuzz"]))),
         protocol.Subscribe(["paused"]),
-        protocol.Hello(list(protocol.VERSIONS), bytes(16), "twice", 1),
+        protocol.Hello(__version__, bytes(16), "twice", 1),
     ]
     while True:
         data = bytearray(protocol.encode([rng.choice(valid)]))

@@ -11,6 +11,7 @@ from embedq.ipc.host.router import TcpConfig
 from embedq.ipc.runtime_dir import socket_of
 from embedq.platform.endpoint import locate
 from embedq.platform.permissions import access_of
+from embedq.version import __version__
 from tests.ipc.peer import Peer
 from tests.ipc.tcp import make_keys
 from tests.platforms import windows_only
@@ -47,7 +48,7 @@ def test_client_without_the_host_key_gets_no_session(unstarted, tmp_path, has_tc
 
         monitors = []
         with Peer(address, prepare=prepare) as peer, monitors[0] as monitor:
-            hello = protocol.Hello(list(protocol.VERSIONS), peer.token, "peer", os.getpid())
+            hello = protocol.Hello(__version__, peer.token, "peer", os.getpid())
             with suppress(zmq.Again):  # the host has already closed the connection
                 peer.socket.send(protocol.encode([hello]), zmq.NOBLOCK)
             wait_until(lambda: peer.receive(0) or monitor.poll(0))

@@ -19,6 +19,7 @@ from embedq.ipc.progress.table import Progress, ProgressTable, read_words
 from embedq.ipc.protocol import WorkerExit
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
+from embedq.version import __version__
 
 EPOCH = 3
 CAUSE = ErrorInfo("SIGKILL", "the worker was killed")
@@ -37,7 +38,7 @@ class Client:
     def __init__(self, folder: Path, *, epoch: int = EPOCH, marked: bool = True) -> None:
         self.table = ProgressTable.create(folder, os.urandom(16))
         path = str(self.table.path) if marked else None
-        hello = protocol.Hello(versions=[1], session=b"x" * 16, name="c", pid=1, marks=path)
+        hello = protocol.Hello(__version__, session=b"x" * 16, name="c", pid=1, marks=path)
         self.session = Session(hello, RequestLog(1), 8)
         self.group = Group()
         for seq in range(1, 6):

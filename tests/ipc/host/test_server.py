@@ -6,14 +6,16 @@ import itertools
 from pathlib import Path
 
 import pytest
-from embedq.ipc.rows import Row
 
 from embedq.broker.host import open_engine
+from embedq.errors import QueueFull, WrongVersion
 from embedq.ipc import protocol
 from embedq.ipc.host.server import Server
 from embedq.ipc.runtime_dir import find_host
 from embedq.limits import MIB, Limits
 from embedq.policy import QueuePolicy
+from embedq.storage.rows import Row
+from embedq.version import __version__
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done, peer_of, released
 from tests.polling import wait_until
@@ -24,7 +26,6 @@ def test_welcome_identifies_the_host(host: Host) -> None:
     peer = host.peer(hello=False)
     before = host.engine.now_ms()
     welcome = peer.hello()
-    assert welcome.version == protocol.VERSIONS[0]
     assert welcome.epoch == host.engine.store.epoch
     assert welcome.key == host.engine.store.key
     assert host.engine.store.session_names([welcome.session]) == {welcome.session: "peer"}
@@ -118,6 +119,21 @@ def test_cancelled_claim_still_settles(host: Host) -> None:
     peer.put(host.queue_id, b"b")
     assert host.group.index.has_ready
     assert not host.group.waiters
+
+
+def test_put_that_waits_for_a_full_queue_can_be_cancelled(host: Host) -> None:
+    host.engine.queue("orders", QueuePolicy(max_length=2))
+    host.engine.put(host.queue, b"first")
+    peer = host.peer()
+    put = protocol.Put(peer.n(), host.queue_id, 0, [b"a", b"b"])
+    peer.send(put)
+    wait_until(lambda: host.queue.blocked_puts)
+    unknown = put.n + 1
+    peer.send(protocol.Cancel(unknown), protocol.Cancel(put.n))
+    response = peer.response_to(put.n)
+    assert isinstance(response, protocol.ErrorResponse)
+    assert response.code == QueueFull.code
+    assert not host.queue.blocked_puts
 
 
 def test_a_stale_token_changes_nothing(host: Host) -> None:
@@ -319,13 +335,22 @@ def test_request_before_hello_is_refused(host: Host) -> None:
     peer.put(host.queue_id, b"x")
 
 
-def test_unknown_version_is_refused(host: Host) -> None:
-    peer = host.peer(hello=False)
-    peer.send(protocol.Hello([4711], peer.token, "new", 1))
+def test_another_release_is_refused_without_affecting_other_clients(host: Host) -> None:
+    other, peer = host.peer(), host.peer(hello=False)
+    peer.send(protocol.Hello("47.11.0", peer.token, "new", 1))
     refused = peer.get(protocol.Refused)
-    assert refused.code == "wrong_version"
-    assert refused.versions == list(protocol.VERSIONS)
-    assert peer.hello(versions=[4711, *protocol.VERSIONS]).version == protocol.VERSIONS[0]
+    assert refused.code == WrongVersion.code
+    assert f"runs embedq {__version__}, but this process runs embedq 47.11.0" in refused.message
+    other.put(host.queue_id, b"unaffected")
+    assert host.server.stats.refused == 1
+
+
+def test_another_patch_release_is_accepted(host: Host) -> None:
+    major, minor, *_ = __version__.split(".")
+    peer = host.peer(hello=False)
+    peer.hello(release=f"{major}.{minor}.4711")
+    peer.put(host.queue_id, b"x")
+    assert host.queue.stored == 1
 
 
 def test_malformed_message_ends_only_its_session(host: Host) -> None:
@@ -459,7 +484,7 @@ def test_put_resent_to_the_next_host_is_stored_once(host: Host) -> None:
 
 def test_early_requests_are_processed_after_welcome(host: Host) -> None:
     peer = host.peer(hello=False)
-    peer.send(protocol.Hello(list(protocol.VERSIONS), peer.token, "hasty", 1))
+    peer.send(protocol.Hello(__version__, peer.token, "hasty", 1))
     peer.send(protocol.Put(1, host.queue_id, 0, [b"early"]))
     assert isinstance(peer.find(lambda _: True), protocol.Welcome)
     assert isinstance(peer.response_to(1), protocol.PutResult)

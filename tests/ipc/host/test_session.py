@@ -16,6 +16,7 @@ from embedq.ipc.host import session as module
 from embedq.ipc.host.session import Session
 from embedq.ipc.progress.table import Progress, ProgressTable, encode_word
 from embedq.storage.memory import MemoryStore
+from embedq.version import __version__
 
 EPOCH = 7
 
@@ -32,7 +33,7 @@ def leases() -> list[Lease]:
 
 def make_session(*, slots: int = 4, table: Path | None = None) -> Session:
     path = None if table is None else str(table)
-    hello = protocol.Hello([1], bytes(16), "client", 4711, marks=path)
+    hello = protocol.Hello(__version__, bytes(16), "client", 4711, marks=path)
     return Session(hello, RequestLog(3), slots)
 
 

@@ -22,6 +22,7 @@ from embedq.ipc import keys, protocol
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.host.router import MonitorEvent, RouterSocket, TcpConfig
 from embedq.ipc.host.session_manager import SessionManager
+from embedq.version import __version__
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done
 from tests.ipc.tcp import free_port, make_keys
@@ -172,7 +173,7 @@ def assert_refused(tcp_host: TcpHost, connect: Callable[[], Peer]) -> None:
 
 
 def hello(peer: Peer) -> protocol.Hello:
-    return protocol.Hello(list(protocol.VERSIONS), peer.token, "peer", os.getpid())
+    return protocol.Hello(__version__, peer.token, "peer", os.getpid())
 
 
 def test_unknown_key_is_refused_and_reported(tcp_host: TcpHost) -> None:
