@@ -34,6 +34,7 @@ IMPORTED_LATER = {
     "embedq.app.lifespan": "it starts the broker",
     "embedq.app.listeners": "`Broker.listen` imports it",
     "embedq.app.outbox.*": "`Broker.outbox` imports it",
+    "embedq.app.standby": "a start that meets a host of another release imports it",
     "embedq.ipc.spark_credentials": "only Spark needs it",
     "embedq.spark.*": "only Spark needs it",
     "embedq.tracing.spans": "`tracing.enable` imports it",

@@ -19,6 +19,7 @@ from embedq.errors import InsecurePermissions, InvalidOption, StoreFailed
 from embedq.ipc import runtime_dir
 from embedq.ipc.progress.table import ProgressTable
 from embedq.platform.permissions import access_of, current_user, user_id
+from embedq.version import __version__
 from tests.platforms import WINDOWS, needs
 from tests.processes import TIMEOUT_S
 
@@ -176,7 +177,7 @@ def test_host_is_found_through_the_lock_file(tmp_path: Path) -> None:
         assert runtime_dir.find_host(path) is None
         engine.store.announce("ipc:///somewhere")
         assert runtime_dir.find_host(path) == runtime_dir.HostInfo(
-            os.getpid(), 1, "ipc:///somewhere"
+            os.getpid(), 1, "ipc:///somewhere", name=f"process {os.getpid()}", release=__version__
         )
         code = (
             f"from embedq.ipc.runtime_dir import find_host; print(*find_host({str(path)!r})[:3])"

@@ -202,8 +202,7 @@ def test_host_without_keys_keeps_the_lock_although_it_cannot_bind(
             assert (client.backend.route, client.backend.epoch) == ("database", 1)
         done = embedq("doctor", "--db", postgres_url)
         assert "public_endpoint=" in caplog.text
-        execute(postgres_url, "UPDATE host SET format=4")
-        assert "upgrade embedq" in published_host.why_no_host(postgres_url).hint
+        assert published_host.BIND_HINT in published_host.why_no_host(postgres_url).hint
     assert done.returncode == Exit.STORE
     assert "cannot listen on its TCP endpoint" in done.stderr
 
