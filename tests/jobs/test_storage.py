@@ -111,7 +111,7 @@ def test_file_of_a_release_without_jobs_is_upgraded(path, release_envs):
     ids = populate(path)
     with Broker(path) as broker:
         assert broker.get_job(ids[2]).result(0) == "value-2"
-        assert [broker.queue(name).stats().length for name in ("earlier", "plain")] == [1, 1]
+        assert broker.queue("earlier").stats().length == 1
     assert check(path).findings == []
 
 

@@ -226,8 +226,8 @@ def test_workers_page_lists_the_host_and_its_clients(path):
 
 
 def test_process_that_stops_reporting_is_removed(engine, clock):
-    info = ProcessInfo(pid=1, hostname="a", program="app.py", version="1", started_ms=0)
-    session = mock.Mock(pid=1, is_connected=True, is_unresponsive=False)
+    info = ProcessInfo(pid=1, hostname="a", program="app.py", version="1", started_ms=0, session=7)
+    session = mock.Mock(id=7, pid=1, is_connected=True, is_unresponsive=False)
     engine.process_registry.client_sessions = lambda: [session]
     engine.admin.report_process("key", info)
     clock.advance(REPORT_TTL_S - 1)
