@@ -285,9 +285,12 @@ class Supervisor:
                 hint="use a file path or --db, or use `embedq run MODULE`, which does not reload",
             )
         if self._host is None:
-            self._host = Broker(path, durability=message["durability"])
-            self._host.wait_until_served()
-            self._path = path
+            host = Broker(path, durability=message["durability"])
+            with ExitStack() as undo:  # the next change tries again
+                undo.callback(host.stop)
+                host.wait_until_served()
+                undo.pop_all()
+            self._host, self._path = host, path
             self._sources.database = str(Path(path).resolve())
             self._failure_watch.enter_context(
                 self._host.holder.node.stop_on_failure(self._request_stop)
