@@ -185,4 +185,5 @@ class Listener:
 
 def not_listening(url: str) -> NotRunning:
     """Return the error for using a listener before its broker has started."""
-    return NotRunning(f"listener {url} is not running", hint="start the broker first")
+    hint = "start the broker first, and stop any host of another release"
+    return NotRunning(f"listener {url} is not running", hint=hint)

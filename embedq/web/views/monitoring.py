@@ -59,6 +59,7 @@ def health(context: Context) -> Response:
             return PlainTextResponse(f"ok{_details(context, problem)}\n")
     except EmbedqError as error:
         problem = error.message
+    problem = context.source.start_failure or problem
     if not problem:
         return PlainTextResponse("ok\n")
     text = f"unhealthy{_details(context, problem)}\n"
