@@ -15,10 +15,6 @@ from embedq.workers.services import ServiceThread
 #: The time between two checks of a file, and of a host or a server on the network.
 _FILE_POLL_S: Final = 0.1
 _NETWORK_POLL_S: Final = 1.0
-#: How long the host role is left to the other release once it is vacant. A process of that release
-#: that still runs needs a host of its own to store the outcomes of its handlers.
-_FILE_VACANCY_S: Final = 0.5
-_POSTGRES_VACANCY_S: Final = 3.0
 
 
 class Standby:
@@ -47,14 +43,11 @@ class Standby:
 
     def _run(self, thread: ServiceThread) -> None:
         location = self._holder.location
-        vacancy_s = _POSTGRES_VACANCY_S if location.is_postgres else _FILE_VACANCY_S
         refusing_epoch = None
         while thread.sleep(_FILE_POLL_S if location.is_file else _NETWORK_POLL_S):
             epoch = None
             if self._holder.current is None and not location.is_remote:
                 epoch = self._host_epoch()
-                if epoch is None and not thread.sleep(vacancy_s):
-                    return
             if epoch is not None and epoch == refusing_epoch:
                 continue
             error = self._try_to_open()

@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from embedq.errors import WrongVersion
-from embedq.version import __version__
+from embedq.storage.vacancy import release_number
 
 #: Stands for the release of a process whose handshake does not name it.
 UNNAMED: Final = "0.10 or earlier"
@@ -14,7 +14,7 @@ UNNAMED: Final = "0.10 or earlier"
 
 def is_own(release: str) -> bool:
     """Return whether a version is that of this process, apart from its patch number."""
-    return release.split(".")[:2] == __version__.split(".")[:2]
+    return release_number(release) == release_number()
 
 
 def wrong_version(host: str, host_release: str, client_release: str) -> WrongVersion:

@@ -9,12 +9,12 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
 import embedq.web
-from embedq import Broker, UsageError, WrongVersion
+from embedq import Broker, NotRunning, UsageError, WrongVersion
 from tests import other_releases
 from tests.app.postgres_cluster import client_location
 from tests.other_releases import PATCH, RELEASED, shown_release
@@ -137,24 +137,45 @@ def test_client_waits_during_wrong_version_for_a_host_of_its_release(other_host,
         wait_until(lambda: seen == ["hook", "backlog", "backlog"])
 
 
-def test_running_job_of_0_10_0_finishes_once_despite_wrong_version(application, other_host, path):
-    """The old worker outlives the old host, and needs the host role to store its outcome."""
-    host = other_host(RELEASED, path)
-    worker = application(RELEASED, path)
+def test_running_call_of_0_10_0_ends_once_despite_wrong_version(application, other_host, location):
+    """The old worker outlives the old host, while a new process keeps trying to put."""
+    host = other_host(RELEASED, location, role="host")
+    worker = application(RELEASED, location)
     worker.execute(
         "import threading; started, finish = threading.Event(), threading.Event()\n"
         "broker.queue('orders').consumer(lambda body: (started.set(), finish.wait()) and None)\n"
         "broker.start(); assert started.wait(60)"
     )
-    broker, seen = consuming(path)
-    with broker:
+    broker, seen = consuming(location)
+    producer = Broker(location)
+
+    def is_stored():
+        with suppress(WrongVersion):
+            return producer.queue("orders").put("after")
+
+    with broker, ThreadPoolExecutor(1) as pool:
+        putting = pool.submit(wait_until, is_stored, interval=0)
         host.stop()
         worker.execute("broker.queue('other').put('x'); finish.set()")
         worker.stop()
-        wait_until(lambda: seen)
-        broker.queue("orders").put("after")
+        putting.result()
         wait_until(lambda: "after" in seen)
+    producer.stop()
     assert seen == ["hook", "after"]
+
+
+def test_start_that_fails_after_wrong_version_fails_the_health_checks(other_host, path):
+    host = other_host(RELEASED, path)
+    broker, seen = consuming(path)
+    broker.on_worker_start(lambda: 1 / 0)
+    with broker:
+        host.stop()
+        wait_until(lambda: broker.holder.start_failure and broker.holder.current is None)
+        assert Client(embedq.web.app(broker, token=TOKEN), {}).get("/healthz").status_code == 503
+        for call in (broker.stats, broker.queue("orders").get):
+            with pytest.raises(NotRunning, match="ZeroDivisionError"):
+                call()
+    assert seen == ["hook"]
 
 
 WORKER = """

@@ -4,6 +4,7 @@ from functools import cache
 
 import pytest
 
+from embedq.storage import vacancy
 from tests import released
 from tests.compat import old_files
 from tests.compat.released_processes import released_process  # noqa: F401
@@ -21,3 +22,10 @@ def old_file(tmp_path_factory, releases_folder, release_envs):
 def location(request, store, path):
     """The path or URL of a store that does not exist yet, so that a release can create it."""
     return request.getfixturevalue("postgres_url") if store == "postgres" else path
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_old_workers(monkeypatch):
+    """In these tests, all processes of the earlier release have exited."""
+    monkeypatch.setattr(vacancy, "FILE_S", 0)
+    monkeypatch.setattr(vacancy, "POSTGRES_S", 0)

@@ -19,7 +19,14 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from embedq.clock import Clock, to_ms
-from embedq.errors import ForkedBroker, InvalidOption, StoreClosed, StoreFailed, StoreInUse
+from embedq.errors import (
+    ForkedBroker,
+    InvalidOption,
+    StorageError,
+    StoreClosed,
+    StoreFailed,
+    StoreInUse,
+)
 from embedq.platform import locks
 from embedq.platform.files import (
     LIST_LINKS,
@@ -32,6 +39,7 @@ from embedq.platform.files import (
 )
 from embedq.platform.permissions import restore_owner_access
 from embedq.platform.processes import inner_pid, is_suspended
+from embedq.storage import vacancy
 from embedq.storage.disk.files import (
     PRIVATE_MODE,
     DatabaseFiles,
@@ -46,6 +54,7 @@ from embedq.version import __version__
 
 _RECORD_BYTES: Final = 4096  # more than any record: a database path has at most 512 bytes
 _TRIES: Final = 10
+_RELEASE: Final = vacancy.release_number()
 _LATEST_MS: Final = 253_402_300_799_999  # the end of year 9999, the limit of datetime
 
 _Identity = tuple[int, int]
@@ -130,7 +139,7 @@ class OwnerLock:
         return self._record.crash_log
 
     def acquire(self) -> PreviousOwner:
-        """Take the lock without waiting, and return the previous host's record.
+        """Take the lock, and return the previous host's record. See `vacancy` for the only wait.
 
         Call this before opening the database. The new record is synced with `clean` set to false.
 
@@ -140,6 +149,7 @@ class OwnerLock:
             StoreFull, StoreFailed: The lock file cannot be written.
         """
         fork.detect_fork()
+        self._defer_to_other_release()
         with _owned.lock, self._translate_errors("take the lock"):
             self._check_not_owned()
             check_files_unchanged(self._files)
@@ -290,6 +300,17 @@ class OwnerLock:
                 hint=f"remove the others; `{LIST_LINKS} {self._files.path}` lists them",
                 argument="path",
             )
+
+    def _defer_to_other_release(self) -> None:
+        path = self._files.path
+        try:
+            last = owner_of(path)
+        except StorageError:  # taking the lock reports the cause
+            return
+        if not (last and last.version) or vacancy.release_number(last.version) == _RELEASE:
+            return
+        if not vacancy.stays_vacant(lambda: (owner_of(path) or last).alive, vacancy.FILE_S):
+            raise _in_use(path, owner_of(path))
 
     def _open_locked(self) -> int:
         path = self._files.lock_path

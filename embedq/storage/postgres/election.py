@@ -16,6 +16,7 @@ from zlib import crc32
 
 from embedq.errors import EmbedqError, StoreInUse
 from embedq.limits import LIMITS, Limits
+from embedq.storage import vacancy
 from embedq.storage.database import ServerError, translate_server_errors
 from embedq.storage.postgres.connection import PostgresConnection, PostgresCursor
 from embedq.storage.postgres.driver import SILENCE_S
@@ -54,6 +55,10 @@ _PUBLISHED: Final = """
 SELECT (SELECT value FROM meta WHERE key='epoch'),pid,machine,endpoint,socket,public_key,
   client_secret,format,backend
 FROM host WHERE backend=?
+"""
+_OTHER_RELEASE: Final = """
+SELECT 1 FROM host
+WHERE backend IS NOT NULL AND NOT EXISTS (SELECT FROM meta WHERE key='release' AND value=?)
 """
 #: A session that has waited this long for the rest of a message is ended by `current_host`.
 _STUCK_MS: Final = (SILENCE_S + 1) * 1000
@@ -169,7 +174,7 @@ def acquire(url: str, limits: Limits = LIMITS, *, writes: bool = True) -> Postgr
         with suppress(ServerError):
             setting = ("client_connection_check_interval", _CONNECTION_CHECK)
             db.execute("SELECT set_config(?,?,FALSE)", setting).fetchone()
-        if db.execute(query, _lock_key(db)).fetchone()[0]:
+        if _may_compete(db) and db.execute(query, _lock_key(db)).fetchone()[0]:
             return db
         host = current_host(db) or PublishedHost(0)
     except BaseException:
@@ -177,6 +182,17 @@ def acquire(url: str, limits: Limits = LIMITS, *, writes: bool = True) -> Postgr
         raise
     db.close()
     raise StoreInUse(f"database {db.url} is in use by {host.name}")
+
+
+def _may_compete(db: PostgresConnection) -> bool:
+    """Return whether to try the lock. After a host of another release, see `vacancy`."""
+    try:
+        if not db.execute("SELECT to_regclass('host') IS NOT NULL").fetchone()[0]:
+            return True
+        other = db.execute(_OTHER_RELEASE, (vacancy.release_number(),)).fetchone()
+    except ServerError:  # opening the schema reports the cause
+        return True
+    return other is None or vacancy.stays_vacant(lambda: current_host(db), vacancy.POSTGRES_S)
 
 
 @contextmanager
