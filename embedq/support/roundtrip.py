@@ -1,20 +1,28 @@
 """Compare a message body with its decoded form, using its type annotations."""
 
-import dataclasses
 import enum
 import os
 import types
 import typing
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime
-from functools import lru_cache
+from datetime import date, datetime, time
 from typing import Any, Final
 
 import msgspec
 
+from embedq.support.type_hints import (
+    field_names,
+    field_types,
+    is_typed_dict,
+    resolve_alias as resolve_alias,  # noqa: PLC0414 - re-exported
+    strip_metadata as strip_metadata,  # noqa: PLC0414 - re-exported
+    union_members as union_members,  # noqa: PLC0414 - re-exported
+)
+
 BINARY_TYPES: Final = (bytes, bytearray, memoryview)
 _ARRAYS: Final = (list, tuple, set, frozenset)
+_LEAVES: Final = frozenset({str, int, float, bool, types.NoneType, bytes, date, datetime})
 
 
 class RoundTripError(ValueError):
@@ -48,6 +56,15 @@ class ExcludedFieldError(RoundTripError):
     hint = "remove exclude=True if the receiver needs the value; otherwise leave it at its default"
 
 
+class LostZoneError(RoundTripError):
+    """A `time` has a zone without a fixed offset, which its JSON form omits."""
+
+    hint = "use a datetime, or a fixed offset, or pass the name of the zone separately"
+
+    def __init__(self, path: str = "") -> None:
+        super().__init__(path, "the time would arrive without its time zone")
+
+
 class MaskedSecretError(RoundTripError):
     """The encoded form of a secret is its mask."""
 
@@ -67,14 +84,48 @@ def differences(
     difference. Values whose type the annotation leaves open are compared only if `exact` is set.
     """
     if _is_equal(sent, received):
+        yield from _lost_zones(sent, received)
         return
     annotation = single_type(annotation)
-    if annotation is not Any:
-        sent = _convert(sent, received, annotation)
-    elif not exact:
+    if annotation is Any and not exact:
         return
-    if sent is not received:
-        yield from _structure_differences(sent, received, annotation, exact=exact)
+    converted = sent if annotation is Any else _convert(sent, received, annotation)
+    if converted is received:
+        yield from _lost_zones(sent, received)
+    else:
+        yield from _structure_differences(converted, received, annotation, exact=exact)
+
+
+def has_named_zone(value: object) -> bool:
+    """Return whether `value` is a `time` whose zone, such as a `ZoneInfo`, has no fixed offset."""
+    return isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None
+
+
+def _lost_zones(sent: object, received: object) -> Iterator[RoundTripError]:
+    """Compare the zones in two equal values. A `time` with a named zone equals a naive one."""
+    if not (count := _count_named_zones(sent)) or count == _count_named_zones(received):
+        return
+    before, after = children(sent) or {}, children(received) or {}
+    for step in before:
+        for error in _lost_zones(before[step], after.get(step)) if step in after else ():
+            error.path = step + error.path
+            yield error
+            return
+    yield LostZoneError()
+
+
+def _count_named_zones(value: Any) -> int:  # noqa: ANN401
+    if type(value) in _LEAVES:
+        return 0
+    if isinstance(value, dict):
+        parts: Any = [*value, *value.values()]
+    elif isinstance(value, _ARRAYS):
+        parts = value
+    elif (fields := children(value)) is not None:
+        parts = fields.values()
+    else:
+        return int(has_named_zone(value))
+    return 0 if _LEAVES.issuperset(map(type, parts)) else sum(map(_count_named_zones, parts))
 
 
 def _is_equal(sent: object, received: object) -> bool:
@@ -139,7 +190,8 @@ def _convert(sent: Any, received: Any, annotation: object) -> object:  # noqa: A
                 return received
         elif isinstance(sent, dict) and cls is dict:
             key_type = next(iter(typing.get_args(annotation)), Any)
-            if single_type(key_type) is not Any and _key_texts(sent) == _key_texts(received):
+            is_same = single_type(key_type) is not Any and _key_texts(sent) == _key_texts(received)
+            if is_same and not any(map(has_named_zone, sent)):
                 return dict(zip(received, sent.values(), strict=True))
         elif _is_same_scalar(sent, received):
             return received
@@ -175,26 +227,15 @@ def single_type(annotation: object) -> object:
 def child_type(parent: object, annotation: object, step: str) -> object:
     """Return the annotation of the field or item of `parent` at `step`, or Any."""
     if step.startswith("."):
-        cls: Any = type(parent)
-        return _field_types(cls).get(step[1:], Any)
+        return (field_types(type(parent)) or {}).get(step[1:], Any)
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if hasattr(origin or annotation, "__required_keys__"):  # a TypedDict
-        return _field_types(origin or annotation).get(step[2:-2], Any)
+    if is_typed_dict(annotation):
+        return (field_types(annotation) or {}).get(step[2:-2], Any)
     if not arguments or not isinstance(origin, type):
         return Any
     if origin is tuple and arguments[-1] is not ...:
         return dict(enumerate(arguments)).get(int(step[1:-1]), Any)
     return arguments[-1 if isinstance(parent, dict) else 0]
-
-
-@lru_cache(maxsize=512)
-def _field_types(cls: Any) -> dict[str, object]:  # noqa: ANN401
-    if hasattr(cls, "model_fields"):
-        return {name: field.annotation for name, field in cls.model_fields.items()}
-    try:
-        return typing.get_type_hints(cls)
-    except (NameError, TypeError):
-        return {}
 
 
 def _is_equivalent(sent: Any, received: Any) -> bool:  # noqa: ANN401
@@ -217,39 +258,8 @@ def children(obj: Any) -> dict[str, object] | None:  # noqa: ANN401
         return {f"[{key!r}]": value for key, value in obj.items()}
     if isinstance(obj, list | tuple):
         return {f"[{index}]": value for index, value in enumerate(obj)}
-    if dataclasses.is_dataclass(cls):
-        names = [field.name for field in dataclasses.fields(cls)]
-    elif isinstance(obj, msgspec.Struct):
-        names = list(obj.__struct_fields__)
-    elif hasattr(cls, "model_fields"):
-        names = [*cls.model_fields, *(obj.model_extra or ())]
-    else:
+    if (names := field_names(cls)) is None:
         return None
+    if hasattr(cls, "model_fields"):
+        names += obj.model_extra or ()
     return {f".{name}": getattr(obj, name, None) for name in names}
-
-
-def resolve_alias(annotation: Any) -> Any:  # noqa: ANN401
-    """Return the type behind a `type` statement or a `NewType`."""
-    if type(annotation).__name__ == "TypeAliasType":  # typing_extensions has its own class.
-        return resolve_alias(annotation.__value__)
-    if isinstance(annotation, typing.NewType):
-        return resolve_alias(annotation.__supertype__)
-    return annotation
-
-
-def union_members(annotation: object) -> list[Any]:
-    """Return the members of a union with aliases resolved, or the annotation itself."""
-    annotation = resolve_alias(annotation)
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin in {typing.Union, types.UnionType}:
-        return [member for each in arguments for member in union_members(each)]
-    if origin is typing.Annotated and not any(isinstance(a, msgspec.Meta) for a in arguments):
-        return union_members(arguments[0])
-    return [annotation]
-
-
-def strip_metadata(annotation: object) -> object:
-    """Return the type inside `Annotated`, or the annotation itself."""
-    if typing.get_origin(annotation) is typing.Annotated:
-        return resolve_alias(typing.get_args(annotation)[0])
-    return annotation

@@ -9,7 +9,7 @@ import re
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, NewType, get_origin
@@ -424,6 +424,32 @@ def test_equivalent_values_that_compare_unequal_are_accepted():
     cls = dataclasses.make_dataclass("Event", [("at", datetime)], eq=False)
     ambiguous = datetime(2025, 10, 26, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Paris"))
     assert decode(*encode(cls(ambiguous), cls), cls).at.timestamp() == ambiguous.timestamp()
+
+
+TOKYO = time(9, tzinfo=ZoneInfo("Asia/Tokyo"))
+
+
+@pytest.mark.parametrize(
+    ("body", "type_", "field"),
+    [
+        (TOKYO, time, "$"),
+        ({"a": [time(9), TOKYO]}, dict[str, list[time]], "$['a'][1]"),
+        ((TOKYO,), list[time], "$[0]"),
+        ([TOKYO], set[time], "$"),
+        ({TOKYO: 1}, dict[time, int], "$"),
+        ([TOKYO], list[str], "$[0]"),
+        (model(time)(value=TOKYO), Any, "$.value"),
+    ],
+)
+def test_time_that_would_lose_its_zone_is_refused(body, type_, field):
+    with pytest.raises(InvalidPayload, match="without its time zone") as caught:
+        encode(body, type_)
+    assert caught.value.details["field"] == field
+
+
+def test_time_with_a_fixed_offset_is_accepted():
+    body = [time(9), time(9, tzinfo=UTC), time(9, tzinfo=ZoneInfo("UTC"))]
+    assert decode(*encode(body, list[time]), list[time]) == body
 
 
 Blob = TypeAliasType("Blob", bytes)
