@@ -482,6 +482,16 @@ CREATE TABLE job_log (
 ) WITHOUT ROWID;
 """
 
+#: The additions of release 0.11.0, which also stores values that earlier releases would misread.
+_VERSION_6 = """
+-- The name of the step that contains this step or wait.
+ALTER TABLE job_step ADD COLUMN parent TEXT;
+ALTER TABLE job_step_error ADD COLUMN parent TEXT;
+ALTER TABLE job_wait ADD COLUMN parent TEXT;
+-- JSON: the digests of the functions that have called the job's steps and waits.
+ALTER TABLE job_state ADD COLUMN code BLOB;
+"""
+
 
 class Script:
     """A migration in plain SQL.
@@ -568,7 +578,8 @@ Migration = Script | Callable[["sqlite_utils.Database"], None]
 
 _THIRD = _Version3(_JOBS + _VERSION_3)
 _FOURTH = _Additions(_JOBS + _VERSION_3 + _VERSION_4)
-_LATEST = _Additions(_JOBS + _VERSION_3 + _VERSION_4 + _VERSION_5)
+_FIFTH = _Additions(_JOBS + _VERSION_3 + _VERSION_4 + _VERSION_5)
+_LATEST = _Additions(_JOBS + _VERSION_3 + _VERSION_4 + _VERSION_5 + _VERSION_6)
 _ADDITIONS = tuple(map(Addition.parse, _LATEST.statements()))
 #: What a PostgreSQL store can lack. The first such stores have version 4.
 ADDED_AFTER_VERSION_4 = _ADDITIONS[len(list(_FOURTH.statements())) :]
@@ -579,6 +590,7 @@ MIGRATIONS: tuple[Migration, ...] = (
     Script(_VERSION_2),
     _THIRD,
     _FOURTH,
+    _FIFTH,
     _LATEST,
 )
 
