@@ -9,7 +9,7 @@ Modules by subject:
 - Sidecars: `sidecar`, `sidecar_launcher`, `worker_sidecar`.
 - Start and stop: `lifecycle`, `standby`, `lifespan`, `backlog`, `failed_exit`.
 - Waiting for queues and burst mode: `join`, `burst`.
-- Producing messages: `batches`, `named_calls`, `body_sampler`, `outbox`.
+- Producing messages: `batches`, `named_calls`, `body_check`, `outbox`.
 - Background services: `listeners`, `folder_watch`, `process_reporter`.
 - Backups and copies: `backup`, `database_copy`.
 - Notebooks and uWSGI: `redefinition`, `uwsgi`.

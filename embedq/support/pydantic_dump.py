@@ -31,6 +31,13 @@ _MASK: Final = b"**********"
 #: The serializer of `Secret[T]`. In older pydantic versions it is a local function of this method.
 _SECRET_SERIALIZERS: Final = ("_serialize_secret", "Secret.__get_pydantic_core_schema__.")
 _RECORDS: Final = ("model-fields", "dataclass-args", "typed-dict")
+#: The schemas that validate their own JSON form without changing it.
+_PLAIN_SCHEMAS: Final = frozenset(
+    {*_RECORDS, "model", "dataclass", "model-field", "dataclass-field", "typed-dict-field"}
+    | {"computed-field", "default", "definition-ref", "nullable", "union", "tagged-union"}
+    | {"any", "none", "bool", "int", "float", "decimal", "str", "bytes", "literal", "enum", "uuid"}
+    | {"date", "time", "datetime", "timedelta", "list", "tuple", "set", "frozenset", "dict"}
+)
 #: Schema entries that can hold application data.
 _DATA_KEYS: Final = ("default", "metadata", "config", "expected", "custom_error_context")
 _decode_level: Final[Any] = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw]).decode
@@ -68,6 +75,30 @@ def dump_model(model: Any, *, marked: bool = False) -> bytes:  # noqa: ANN401
             body = msgspec.json.encode(_merge(default, msgspec.Raw(body), info.renamed))
     check_secrets(model, body)
     return mark_unset(model, body) if marked and info.may_have_defaults else body
+
+
+def excluded_fields(record: object) -> set[str]:
+    """Return the fields that a model omits from its JSON with `exclude` or `exclude_if`."""
+    return {
+        name
+        for name, field in getattr(type(record), "model_fields", {}).items()
+        if field.exclude
+        or ((omits := getattr(field, "exclude_if", None)) and omits(getattr(record, name, None)))
+    }
+
+
+def has_custom_conversion(cls: type) -> bool:
+    """Return whether a model has validators, serializers or settings that can change a value."""
+    return hasattr(cls, "model_dump_json") and _inspect_model(cls).has_custom_conversion
+
+
+def reads_other_keys(cls: type) -> bool:
+    """Return whether the validation of a model can use keys that belong to none of its fields."""
+    aliases = (field.validation_alias for field in getattr(cls, "model_fields", {}).values())
+    choices = (each for alias in aliases for each in getattr(alias, "choices", [alias]))
+    return any(hasattr(each, "path") for each in choices) or (
+        hasattr(cls, "model_dump_json") and _inspect_model(cls).edits_input
+    )
 
 
 def _merge(default: msgspec.Raw, valid: msgspec.Raw, renamed: Renamed) -> object:
@@ -174,7 +205,7 @@ def _restore(value: Any, data: bytes) -> None:  # noqa: ANN401
     level = _decode_level(data)
     if type(level) is dict and hasattr(value, "__pydantic_fields_set__"):
         marked = [key[len(_PREFIX) :] for key in level if key.startswith(_PREFIX)]
-        value.model_fields_set.difference_update(map(_field_names(value.__class__).get, marked))
+        value.model_fields_set.difference_update(map(names_by_key(value.__class__).get, marked))
     if data.rfind(_BRACE) > 0:
         if type(level) is dict:
             level = {key.removeprefix(_PREFIX): part for key, part in level.items()}
@@ -184,7 +215,7 @@ def _restore(value: Any, data: bytes) -> None:  # noqa: ANN401
 
 def _children(value: Any, level: Any) -> Iterator[tuple[Any, object, bytes]]:  # noqa: ANN401
     """Yield the index or key, the value and the JSON of each child that may contain a model."""
-    names: dict[Any, Any] = _field_names(value.__class__)
+    names: dict[Any, Any] = names_by_key(value.__class__)
     if type(level) is list:
         items = msgspec.structs.astuple(value) if isinstance(value, msgspec.Struct) else value
         is_aligned = isinstance(items, Collection) and len(items) == len(level)
@@ -200,7 +231,7 @@ def _children(value: Any, level: Any) -> Iterator[tuple[Any, object, bytes]]:  #
 
 
 @lru_cache(maxsize=512)
-def _field_names(cls: Any) -> dict[str, str]:  # noqa: ANN401
+def names_by_key(cls: Any) -> dict[str, str]:  # noqa: ANN401
     """Return the field names of a class by JSON key. The keys that validation reads come last."""
     if issubclass(cls, msgspec.Struct):
         return dict(zip(cls.__struct_encode_fields__, cls.__struct_fields__, strict=True))
@@ -216,7 +247,7 @@ def _field_names(cls: Any) -> dict[str, str]:  # noqa: ANN401
 @lru_cache(maxsize=1024)
 def _prefixed_keys(cls: type, *fields_set: str) -> dict[str, str]:
     """Return the prefixed form of each key that an unset field can have."""
-    return {k: _PREFIX + k for k, name in _field_names(cls).items() if name not in fields_set}
+    return {k: _PREFIX + k for k, name in names_by_key(cls).items() if name not in fields_set}
 
 
 @lru_cache(maxsize=1024)
@@ -257,6 +288,7 @@ class _ModelInfo(NamedTuple):
     #: Whether the serializer's `to_json()`, which is faster, equals `model_dump_json()`.
     is_direct: bool = False
     may_have_defaults: bool = True
+    has_custom_conversion: bool = True
 
 
 @lru_cache(maxsize=512)
@@ -276,6 +308,7 @@ def _inspect_model(cls: Any) -> _ModelInfo:  # noqa: ANN401
         for each in _lost(node, config, {}).items()
     )
     can_merge = options and all(loss is not _Loss.OTHER for *_, loss in lost)
+    overrides_dump = sum("model_dump_json" in vars(base) for base in cls.__mro__) > 1
     return _ModelInfo(
         options,
         any(name.startswith(_SECRET_SERIALIZERS) for name in functions),
@@ -283,9 +316,16 @@ def _inspect_model(cls: Any) -> _ModelInfo:  # noqa: ANN401
         _renamed(nodes, options) if can_merge else None,
         any(_edits_input(node) for node, _ in nodes),
         by_name,
-        by_name and sum("model_dump_json" in vars(base) for base in cls.__mro__) == 1,
+        by_name and not overrides_dump,
         any(node["type"] in {"default", "any"} for node, _ in nodes),
+        overrides_dump or bool(lost) or any(_converts(*node) for node in nodes),
     )
+
+
+def _converts(node: Schema, config: Schema) -> bool:
+    has_hook = node.get("post_init") or node.get("custom_init")
+    has_format = any(key.startswith(("ser_json_", "val_json_")) for key in config)
+    return bool(has_hook or has_format or node["type"] not in _PLAIN_SCHEMAS)
 
 
 def _renamed(nodes: list[tuple[Schema, Schema]], options: Mapping[str, bool]) -> Renamed | None:

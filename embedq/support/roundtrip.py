@@ -69,9 +69,8 @@ class MaskedSecretError(RoundTripError):
     """The encoded form of a secret is its mask."""
 
     hint = (
-        "give the field a default and omit it with Field(exclude=True) on a queue without "
-        "strict=True, or store it in plain text with a field_serializer that returns "
-        "get_secret_value()"
+        "give the field a default and omit it with Field(exclude=True), or store it in plain text "
+        "with a field_serializer that returns get_secret_value()"
     )
 
 

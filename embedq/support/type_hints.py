@@ -4,14 +4,16 @@ import dataclasses
 import inspect
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from embedq.support.imports import imported_module
+
+_UNRESOLVED: Final = (NameError, AttributeError, TypeError, SyntaxError)
 
 
 def is_alias(annotation: object) -> bool:
@@ -31,22 +33,24 @@ def resolve_alias(annotation: Any) -> Any:  # noqa: ANN401
     return annotation
 
 
-@lru_cache(maxsize=512)
 def _alias_value(alias: Any) -> object:  # noqa: ANN401
     """Return the value of an alias, with its quoted names evaluated if that is possible."""
-    value = alias.__value__
-    return _evaluate(value, alias.__module__, {alias.__name__: alias}, default=value)
+    with suppress(*_UNRESOLVED):
+        return _evaluate_alias(alias)
+    return alias.__value__
 
 
-def _evaluate(
-    annotation: object, module: str, names: dict[str, object], default: object
-) -> object:
+@lru_cache(maxsize=512)  # A failure is not cached, because the name may be defined later.
+def _evaluate_alias(alias: Any) -> object:  # noqa: ANN401
+    return _evaluate(alias.__value__, alias)
+
+
+def _evaluate(annotation: object, owner: Any) -> object:  # noqa: ANN401
+    """Evaluate the quoted names in an annotation of a class or an alias."""
     holder = type("holder", (), {"__annotations__": {"value": annotation}})
-    namespace = getattr(imported_module(module), "__dict__", {})
-    try:
-        return typing.get_type_hints(holder, namespace, names, include_extras=True)["value"]
-    except (NameError, AttributeError, TypeError, SyntaxError):
-        return default
+    namespace = getattr(imported_module(owner.__module__), "__dict__", {})
+    names = {owner.__name__: owner}
+    return typing.get_type_hints(holder, namespace, names, include_extras=True)["value"]
 
 
 def _substitute(annotation: Any, arguments: Mapping[object, object]) -> object:  # noqa: ANN401
@@ -74,6 +78,58 @@ def strip_metadata(annotation: object) -> object:
     if typing.get_origin(annotation) is typing.Annotated:
         return resolve_alias(typing.get_args(annotation)[0])
     return annotation
+
+
+def plain_members(annotation: object) -> list[Any]:
+    """Return the members of a union without metadata. One that allows every value is `Any`."""
+    members = []
+    for each in union_members(annotation):
+        if (inner := strip_metadata(each)) is not each:
+            members += plain_members(inner)
+        else:
+            members.append(Any if each is object or isinstance(each, typing.TypeVar) else each)
+    return members
+
+
+def key_type(annotation: object) -> object:
+    """Return the type of the keys of a dict that has the given annotation."""
+    mappings = [each for each in plain_members(annotation) if is_kind(each, Mapping)]
+    return _union(
+        [(typing.get_args(each) or (Any,))[0] for each in mappings if not is_typed_dict(each)]
+    )
+
+
+def item_type(annotation: object, key: Any) -> object:  # noqa: ANN401
+    """Return the type of the item at a key or index of a container with the given annotation."""
+    found = []
+    for member in plain_members(annotation):
+        arguments = typing.get_args(member)
+        if (fields := field_types(member)) is not None:
+            by_index: Any = dict(enumerate(fields.values())) if is_kind(member, tuple) else {}
+            found += [each[key] for each in (fields, by_index) if key in each]
+        elif tuple_length(member) is not None:
+            found += [each for index, each in enumerate(arguments) if index == key]
+        elif arguments and is_kind(member, Iterable):
+            is_mapping = is_kind(member, Mapping)  # `Counter[str]` has no argument for its values
+            found += arguments[1:] if is_mapping else arguments[:1]
+    return _union(found)
+
+
+def tuple_length(annotation: object) -> int | None:
+    """Return the number of items of a named tuple or an annotation like `tuple[int, str]`."""
+    if not is_kind(annotation, tuple):
+        return None
+    items = field_types(annotation) or typing.get_args(annotation)
+    return len(items) if items and ... not in items else None
+
+
+def is_kind(annotation: object, base: type) -> bool:
+    """Return whether the class of an annotation is a subclass of `base`."""
+    return isinstance(cls := class_of(annotation), type) and issubclass(cls, base)
+
+
+def _union(members: list[Any]) -> object:
+    return typing.Union[tuple(members)] if members else Any  # noqa: UP007
 
 
 def class_of(annotation: object) -> Any:  # noqa: ANN401
@@ -114,7 +170,6 @@ def field_types(annotation: object) -> dict[str, Any] | None:
     return {name: _substitute(hint, arguments) for name, hint in fields.items()}
 
 
-@lru_cache(maxsize=512)
 def _declared_types(cls: Any) -> dict[str, object] | None:  # noqa: ANN401
     if hasattr(cls, "model_fields"):
         return {name: field.annotation for name, field in cls.model_fields.items()}
@@ -133,14 +188,19 @@ def _declared_types(cls: Any) -> dict[str, object] | None:  # noqa: ANN401
     }
 
 
+_cached_hints = lru_cache(maxsize=512)(typing.get_type_hints)
+
+
 def _class_hints(cls: type) -> dict[str, object]:
-    with suppress(NameError, AttributeError, TypeError):
-        return typing.get_type_hints(cls, include_extras=True)
-    hints = {}
+    with suppress(*_UNRESOLVED):
+        return dict(_cached_hints(cls, include_extras=True))
+    hints: dict[str, object] = {}
     for base in reversed(cls.__mro__):
         with suppress(NameError):  # Python 3.14 evaluates annotations on access.
             for name, hint in inspect.get_annotations(base).items():
-                hints[name] = _evaluate(hint, base.__module__, {cls.__name__: cls}, default=Any)
+                hints[name] = Any
+                with suppress(*_UNRESOLVED):
+                    hints[name] = _evaluate(hint, base)
     return hints
 
 

@@ -1,75 +1,251 @@
-"""What `put` accepts, logs and refuses on untyped, typed and strict queues."""
+"""Which bodies `put` refuses, because they would silently lose data, and which it accepts."""
 
-from dataclasses import dataclass
-from typing import Annotated, Any
+import asyncio
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass, field
+from datetime import date, datetime, time
+from decimal import Decimal
+from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
 
+import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
+from typing_extensions import TypedDict
 
-from embedq import InvalidOption, InvalidPayload
-from embedq.app.body_sampler import INITIAL_CHECKS, SAMPLE_INTERVAL
+from embedq import Broker, InvalidPayload
+from embedq.testing import Sandbox
 
-pytestmark = pytest.mark.broker(redact=lambda text: text.replace("s3cret", "hidden"))
+T = TypeVar("T")
+ID = UUID(int=7)
+TOKYO = ZoneInfo("Asia/Tokyo")
 
 
-@dataclass
+@dataclass(frozen=True)
 class Box:
     content: Any = None
-    extra: Any = None
     label: str = ""
 
 
-@dataclass
+@dataclass(frozen=True)
 class Crate(Box):
     weight: int = 0
+
+
+@dataclass
+class Shelf:
+    box: Box = field(compare=False)
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+@dataclass
+class File:
+    data: bytes
+    sizes: dict[int, int]
+
+
+@dataclass
+class Cart:
+    items: list[str] = field(init=False, compare=False)
+
+    def __post_init__(self):
+        self.items = []
+
+
+class Label(TypedDict):
+    label: str
+
+
+class Tagged(msgspec.Struct, tag=True, rename="camel"):
+    first_name: str
 
 
 class Login(BaseModel):
     token: SecretStr | None = Field(None, exclude=True)
 
 
-def logged_fields(caplog):
-    return [record.embedq["field"] for record in caplog.records if record.levelname == "WARNING"]
+class User(BaseModel):
+    name: Annotated[str, pydantic.AfterValidator(str.strip)] = Field("", alias="Name")
+
+
+class Admin(User):
+    level: int = 1
+
+
+class Team(BaseModel):
+    lead: User
+
+
+class OpenTeam(BaseModel):
+    lead: pydantic.SerializeAsAny[User]
+
+
+class Price(BaseModel):
+    cents: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)]
+
+
+class Reading(BaseModel):
+    value: Annotated[float, pydantic.PlainSerializer(lambda value: round(value, 1))]
+
+
+class Charge(BaseModel):
+    kind: Literal["payment"] = "payment"
+    amount: int
+
+
+class Refund(BaseModel):
+    kind: Literal["payment"] = "payment"
+    amount: int
+
+
+def filled_cart():
+    cart = Cart()
+    cart.items.append("book")
+    return cart
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize(
+    ("type_", "body", "field", "remedy"),
+    [
+        (Shelf, Shelf(Crate()), "$.box.weight", "add the field"),
+        (Page[Box], Page([Box(), Crate()]), "$.items[1].weight", "add the field"),
+        (frozenset[Box], frozenset({Crate()}), "$.weight", "add the field"),
+        (list[Box], [{"size": 1}], "$[0].size", "add the field"),
+        (Label, {"label": "a", "size": 1}, "$['size']", "add the key"),
+        (Label, Box(), "$.content", "add the field"),
+        (Team, Team(lead=Admin()), "$.lead.level", "add the field"),
+        (None, Team(lead=Admin()), "$.lead.level", "add the field"),
+        (OpenTeam, OpenTeam(lead=Admin()), "$.lead.level", "add the field"),
+        (Cart, filled_cart(), "$.items", "__post_init__"),
+        (Price, Price(cents=2), "$.cents", "validator"),
+        (Charge | Refund, Refund(amount=1), "$", "Literal"),
+        (None, {7: 20}, "$[7]", "str keys"),
+        (dict, {"a": [{ID: 20}]}, f"$['a'][0][{ID!r}]", "str keys"),
+        (dict[str, int], {7: 20}, "$[7]", "str keys"),
+        (dict[int, int], {7: 20, "7": 21}, "$['7']", "str keys"),
+        (None, {"a": b"x"}, "$['a']", "as bytes"),
+        (None, Box(label=b"x"), "$.label", "as bytes"),
+        (Box, Box(label=b"x"), "$.label", "as bytes"),
+        (Box, Crate([b"x"]), "$.content[0]", "as bytes"),
+        (Box | Shelf, Shelf(Crate()), "$.box.weight", "add the field"),
+        (str | None, b"x", "$", "as bytes"),
+        (None, time(9, tzinfo=TOKYO), "$", "fixed offset"),
+        (list[time], [time(9, tzinfo=TOKYO)], "$[0]", "fixed offset"),
+        (Box, Box({time(9, tzinfo=TOKYO)}), "$.content[0]", "fixed offset"),
+    ],
+)
+def test_silent_loss_is_refused(broker, type_, body, field, remedy):
+    queue = broker.queue("q", type_)
+    for put in (queue.put, lambda body: queue.put_many([body])):
+        with pytest.raises(InvalidPayload) as caught:
+            put(body)
+        assert caught.value.details["field"] == field
+        assert remedy in caught.value.hint
+    assert queue.stats().length == 0
 
 
 @pytest.mark.parametrize(
-    ("type_", "body", "field"),
+    ("type_", "body", "received"),
     [
-        (Box, Box({"size": (1, 2)}), "$.content['size']"),
-        (Box, Box(Box()), "$.content"),
-        (Box, Box(label=None), "$.label"),
-        (Box, Crate(), "$.weight"),
-        (Login, Login(token="s3cret"), "$.token"),
-        (list[int], ["a"], "$[0]"),
+        (dict, {"a": (ID, Decimal("1.0"))}, {"a": [str(ID), "1.0"]}),
+        (Box, Box({date(2027, 1, 5)}), Box(["2027-01-05"])),
+        (Box, Box(Crate()), Box({"content": None, "label": "", "weight": 0})),
+        (None, [datetime(2027, 1, 5, tzinfo=TOKYO)], ["2027-01-05T00:00:00+09:00"]),
+        (None, File(b"x", {1: 2}), {"data": "eA==", "sizes": {"1": 2}}),
+        (None, Shelf(Crate()), {"box": {"content": None, "label": "", "weight": 0}}),
+        (None, OpenTeam(lead=Admin()), {"lead": {"name": "", "level": 1}}),
+        (File, File(b"x", {1: 2}), File(b"x", {1: 2})),
+        (Login, Login(token="s3cret"), Login()),
+        (Reading, Reading(value=1.26), Reading(value=1.3)),
+        (list[User], [{"Name": " ann "}], [User(Name="ann")]),
+        (list[Tagged], [{"type": "Tagged", "firstName": "a"}], [Tagged("a")]),
+        (dict[UUID, int], {str(ID): 1}, {ID: 1}),
+        (list[int], b"[1]", [1]),
     ],
 )
-def test_changed_value_is_logged_once_and_refused_only_if_strict(
-    broker, caplog, type_, body, field
-):
-    broker.queue("untyped").put(body)
-    assert logged_fields(caplog) == []
-    for _ in range(3):
-        broker.queue("typed", type_).put(body)
-    assert logged_fields(caplog) == [field]
-    with pytest.raises(InvalidPayload) as caught:
-        broker.queue("typed", type_, strict=True).put(body)
-    assert caught.value.details["field"] == field
-    assert len(broker.queue("typed").get_many(9)) == 3
+def test_body_without_a_loss_is_accepted(broker, caplog, type_, body, received):
+    queue = broker.queue("q", type_)
+    queue.put(body)
+    queue.put_many([body])
+    assert [each.body for each in queue.get_many(2)] == [received] * 2
+    assert not [each for each in caplog.records if each.levelname == "WARNING"]
 
 
-def test_each_field_is_logged_once_for_all_of_its_items_and_is_redacted(broker, caplog):
-    broker.queue("q", Box).put(Box({"s3cret": (), "other": ()}, [(), ()]))
-    assert logged_fields(caplog) == ["$.content['hidden']", "$.extra[0]"]
-    assert "s3cret" not in caplog.text
+@pytest.mark.parametrize("type_", [Box, Box | None])
+def test_body_of_a_subclass_is_checked_against_its_own_class(broker, type_):
+    broker.queue("q", type_).put(Crate(weight=3))
+    assert broker.queue("q", Crate).get(0).body == Crate(weight=3)
 
 
-def test_sample_finds_a_change_that_starts_later(broker, caplog):
-    broker.queue("q", Box).put_many([Box()] * 150 + [Box(())] * SAMPLE_INTERVAL)
-    assert logged_fields(caplog) == ["$.content"]
+def test_body_that_does_not_match_is_left_to_the_consumer(broker):
+    queue = broker.queue("q", Box)
+    queue.put(Box(label=None))
+    with pytest.raises(InvalidPayload):
+        _ = queue.get(0).body
 
 
-def test_only_typed_queues_run_validators_and_only_for_a_sample(broker):
+GOOD, BAD = Shelf(Box()), Shelf(Crate())
+
+
+@pytest.mark.parametrize(
+    "put",
+    [
+        lambda queue, **options: queue.put(BAD, **options),
+        lambda queue, **options: queue.put(BAD, priority=1, **options),
+        lambda queue, **options: queue.put_many([*[GOOD] * 200, BAD], **options),
+        lambda queue, **options: queue.put_many(iter([GOOD, BAD]), **options),
+        lambda queue, **options: queue.put_many((GOOD, BAD), delay=1, **options),
+        lambda queue, **options: asyncio.run(queue.aput(BAD, **options)),
+        lambda queue, **options: asyncio.run(queue.aput_many([GOOD, BAD], **options)),
+    ],
+    ids=["put", "options", "list", "iterator", "tuple", "aput", "aput_many"],
+)
+@pytest.mark.parametrize("in_outbox", [False, True])
+def test_every_way_to_put_checks_every_body(tmp_path, put, in_outbox):
+    broker = Broker(tmp_path / "queue.db")
+    if in_outbox:
+        broker.outbox(lambda: sqlite3.connect(tmp_path / "app.db"))
+    with broker, closing(sqlite3.connect(tmp_path / "app.db")) as connection:
+        queue = broker.queue("q", Shelf)
+        queue.put_many([GOOD] * 200)
+        with pytest.raises(InvalidPayload, match="would be lost"):
+            put(queue, **({"transaction": connection} if in_outbox else {}))
+        assert queue.stats().length == 200
+
+
+def test_sandbox_checks_bodies(path):
+    queue = Broker(path).queue("q", Shelf)
+    with Sandbox(), pytest.raises(InvalidPayload, match="would be lost"):
+        queue.put(BAD)
+
+
+def test_error_gives_the_number_of_the_body(broker):
+    for bodies in ([GOOD, BAD], iter([GOOD, BAD])):
+        with pytest.raises(InvalidPayload, match=r"^queue 'q': .* \(body number 2\)"):
+            broker.queue("q", Shelf).put_many(bodies)
+
+
+def test_iterator_that_reuses_an_object_is_checked_in_each_state(broker):
+    def bodies():
+        body = {"a": b"x"}
+        yield body
+        body["a"] = "x"
+        yield body
+
+    with pytest.raises(InvalidPayload):
+        broker.queue("q").put_many(bodies())
+
+
+@pytest.mark.parametrize("type_", [None, dict, list[Any]])
+def test_untyped_queue_constructs_no_instances(broker, type_):
     calls = []
 
     @dataclass
@@ -78,19 +254,16 @@ def test_only_typed_queues_run_validators_and_only_for_a_sample(broker):
             calls.append(self)
 
     class Model(BaseModel):
-        value: Annotated[int, pydantic.AfterValidator(lambda n: calls.append(n) or n)] = Field(
-            alias="Value"
-        )
+        value: Annotated[int, pydantic.AfterValidator(lambda n: calls.append(n) or n)]
 
-    for body in (Record(), Model(Value=1)):
-        calls.clear()
-        broker.queue("untyped").put_many([body, [body]])
-        assert calls == []
-        broker.queue("typed", type(body)).put_many([body] * SAMPLE_INTERVAL)
-        assert len(calls) == INITIAL_CHECKS + 1
+    records = [Record(), Model(value=1), Shelf(Crate())]
+    calls.clear()
+    bodies = {None: records, dict: [{"a": records}], list[Any]: [records]}
+    broker.queue("q", type_).put_many(bodies[type_])
+    assert calls == []
 
 
-def test_exception_during_the_check_does_not_fail_the_put(broker, caplog):
+def test_exception_during_the_check_does_not_fail_the_put(broker):
     tickets = [1]
 
     @dataclass
@@ -98,8 +271,9 @@ def test_exception_during_the_check_does_not_fail_the_put(broker, caplog):
         def __post_init__(self):
             tickets.pop()
 
-    broker.queue("q", Seat).put(Seat())
-    assert "IndexError" in caplog.text
+    queue = broker.queue("q", Seat)
+    queue.put(Seat())
+    assert queue.stats().length == 1
 
 
 def test_model_whose_validator_requires_aliases_always_arrives(broker):
@@ -111,7 +285,7 @@ def test_model_whose_validator_requires_aliases_always_arrives(broker):
         def select(cls, data):
             return {"Value": data.get("Value")}
 
-    bodies = [Model(Value=number) for number in range(2 * INITIAL_CHECKS)]
+    bodies = [Model(Value=number) for number in range(20)]
     queue = broker.queue("q", Model)
     queue.put_many(bodies)
     assert [each.body for each in queue.get_many(99)] == bodies
@@ -136,9 +310,9 @@ class Pin(pydantic.Secret[int]):
 )
 def test_masked_secret_is_refused_on_every_put(broker, annotation, value):
     cls = pydantic.create_model("Model", value=(annotation | None, Field(None, alias="Value")))
-    for options in ({}, {"type": cls}, {"type": cls, "strict": True}):
+    for options in ({}, {"type": cls}):
         queue = broker.queue("q", **options)
-        queue.put_many([cls()] * INITIAL_CHECKS)
+        queue.put_many([cls()] * 20)
         with pytest.raises(InvalidPayload) as caught:
             queue.put(cls(Value=value))
         assert "s3cret" not in str(caught.value)
@@ -161,11 +335,6 @@ def test_secret_that_is_not_masked_is_accepted(broker):
     assert broker.queue("q", Model).get().body == body
 
 
-def test_strict_must_be_a_bool(broker):
-    with pytest.raises(InvalidOption):
-        broker.queue("q", Box, strict="no")
-
-
 class Card(BaseModel):
     number: SecretStr
 
@@ -175,7 +344,7 @@ class RequiredButExcluded(BaseModel):
 
 
 @pytest.mark.parametrize(
-    ("type_", "body", "remedy"),
+    ("type_", "value", "remedy"),
     [
         (Box, Box({"size": (1, 2)}), "actual type"),
         (Box, Crate(), "add the field"),
@@ -183,16 +352,14 @@ class RequiredButExcluded(BaseModel):
         (RequiredButExcluded, RequiredButExcluded(number="s3cret"), "needs a default"),
     ],
 )
-def test_warning_and_refusals_name_the_remedy_for_the_change(broker, caplog, type_, body, remedy):
+def test_enqueue_refuses_changes_that_put_accepts(broker, type_, value, remedy):
     def job(value): ...
 
     job.__annotations__ = {"value": type_}
-    broker.queue("typed", type_).put(body)
-    assert remedy in caplog.text
-    for store in (broker.queue("typed", type_, strict=True).put, broker.job(job).enqueue):
-        with pytest.raises(InvalidPayload) as caught:
-            store(body)
-        assert remedy in caught.value.hint
+    broker.queue("typed", type_).put(value)
+    with pytest.raises(InvalidPayload) as caught:
+        broker.job(job).enqueue(value)
+    assert remedy in caught.value.hint
 
 
 def test_secret_hints_suit_a_queue_and_a_job(broker):
@@ -206,10 +373,8 @@ def test_secret_hints_suit_a_queue_and_a_job(broker):
 
 
 def test_union_of_dataclasses_is_reported_as_an_unsupported_type(broker):
-    with pytest.raises(InvalidOption) as refused:
-        broker.queue("q", Box | Crate, strict=True)
     queue = broker.queue("q", Box | Crate)
     queue.put(Crate())
     with pytest.raises(InvalidPayload) as undecodable:
         _ = queue.get().body
-    assert undecodable.value.hint == refused.value.hint
+    assert "tagged msgspec structs" in undecodable.value.hint

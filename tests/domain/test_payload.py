@@ -546,15 +546,3 @@ def test_union_of_pydantic_models_round_trips_unless_it_is_ambiguous():
         encode(second(value=1), first | second)
     with pytest.raises(InvalidPayload):
         decode(JSON, b"{}", Account | first)
-
-
-def test_record_that_violates_its_annotations_is_refused_only_by_a_typed_queue(broker):
-    @dataclass
-    class Note:
-        text: str = None
-
-    untyped = broker.queue("untyped", strict=True)
-    untyped.put(Note())
-    assert untyped.get().body == {"text": None}
-    with pytest.raises(InvalidPayload):
-        broker.queue("typed", Note, strict=True).put(Note())

@@ -108,12 +108,6 @@ def test_rows_are_accepted_unless_they_have_field_names():
             received(Any, database.execute("SELECT 1, 'a'").fetchall())
 
 
-@pytest.mark.parametrize("value", [(1, 2), lazystr("a")])
-def test_strict_queue_refuses_them(idle, value):
-    with pytest.raises(InvalidPayload):
-        idle.queue("strict", Record, strict=True).put(Record((1, 2), value))
-
-
 def test_gather_and_schedule_convert_them(path):
     broker, calls = Broker(path), []
     child = broker.job(lambda value: calls.append(repr(value)), name="child")
