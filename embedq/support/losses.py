@@ -7,6 +7,7 @@ record as a dict. It must keep its fields, its keys, its bytes and the zone of a
 from collections import deque
 from collections.abc import Iterator, Mapping
 from datetime import time
+from decimal import Decimal
 from enum import Enum, auto
 from typing import Any, Final
 
@@ -105,7 +106,8 @@ def _scalar_losses(sent: Any, received: object, annotation: object, form: _Form)
             yield LostZoneError()
     elif form is _Form.DECODED and type(sent) is type(received):
         for error in differences(sent, received, Any, exact=True):
-            yield ChangedValueError("", str(error))
+            if not (isinstance(sent, Decimal) and str(sent) == str(received)):  # NaN
+                yield ChangedValueError("", str(error))
 
 
 def _under(step: str, errors: _Errors) -> _Errors:
@@ -138,6 +140,8 @@ def _dict_losses(
 
 
 def _array_losses(sent: Any, received: Any, annotation: object, form: _Form) -> _Errors:  # noqa: ANN401
+    if hasattr(sent, "_fields") and plain_members(annotation) == [Any]:
+        annotation, form = type(sent), _Form.JSON  # A named tuple is like a record.
     if isinstance(received, set | frozenset):
         yield from _set_losses(sent, received, item_type(annotation, 0), form)
     elif len(sent) == len(received):

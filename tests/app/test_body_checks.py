@@ -6,7 +6,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import date, datetime, time
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -57,6 +57,10 @@ class Cart:
 
     def __post_init__(self):
         self.items = []
+
+
+class Chunk(NamedTuple):
+    data: bytes
 
 
 class Label(TypedDict):
@@ -169,6 +173,8 @@ def test_silent_loss_is_refused(broker, type_, body, field, remedy):
         (list[Tagged], [{"type": "Tagged", "firstName": "a"}], [Tagged("a")]),
         (dict[UUID, int], {str(ID): 1}, {ID: 1}),
         (list[int], b"[1]", [1]),
+        (None, Chunk(b"x"), ["eA=="]),
+        (Box, Box(Chunk(b"x")), Box(["eA=="])),
     ],
 )
 def test_body_without_a_loss_is_accepted(broker, caplog, type_, body, received):
@@ -183,6 +189,12 @@ def test_body_without_a_loss_is_accepted(broker, caplog, type_, body, received):
 def test_body_of_a_subclass_is_checked_against_its_own_class(broker, type_):
     broker.queue("q", type_).put(Crate(weight=3))
     assert broker.queue("q", Crate).get(0).body == Crate(weight=3)
+
+
+def test_decimal_that_is_not_equal_to_itself_is_accepted(broker):
+    queue = broker.queue("q", tuple[Decimal, Decimal, Box])
+    queue.put((Decimal("NaN"), 1, {"label": "a"}))
+    assert queue.get(0).body[0].is_nan()
 
 
 def test_body_that_does_not_match_is_left_to_the_consumer(broker):

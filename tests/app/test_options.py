@@ -110,6 +110,6 @@ def test_encoder_supports_types_without_isinstance(body_type):
     assert Encoder("q", body_type)({"number": 1}) == (2, b'{"number":1}')
 
 
-def test_encoder_refuses_a_body_that_would_not_decode_and_names_the_field():
-    with pytest.raises(InvalidPayload, match="number"):
-        Encoder("q", OrderDict, strict=True)({"number": "one"})
+def test_encoder_refuses_a_body_that_would_lose_a_key_and_names_it():
+    with pytest.raises(InvalidPayload, match="note"):
+        Encoder("q", OrderDict)({"number": 1, "note": "urgent"})
