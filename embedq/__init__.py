@@ -90,6 +90,7 @@ if TYPE_CHECKING:
         continue_as,
         first,
         gather,
+        patched,
         sleep,
         wait_for,
     )
@@ -189,6 +190,7 @@ __all__ = [
     "current_job",
     "first",
     "gather",
+    "patched",
     "sleep",
     "step",
     "wait_for",
@@ -218,6 +220,7 @@ _LAZY = {
     "asleep": "embedq.jobs.workflow",
     "await_for": "embedq.jobs.workflow",
     "gather": "embedq.jobs.workflow",
+    "patched": "embedq.jobs.workflow",
     "sleep": "embedq.jobs.workflow",
     "wait_for": "embedq.jobs.workflow",
 }

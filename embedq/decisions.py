@@ -1,5 +1,6 @@
 """`Retry` and `Reject`: exceptions with which a handler settles its message."""
 
+from collections.abc import Iterable
 from datetime import timedelta
 
 
@@ -15,11 +16,27 @@ class Retry(DeliveryOutcome):
 
     Args:
         delay: Time until the next attempt. By default, the retry policy decides.
+        reopen: In a job, the names of failed steps that the next attempt runs again, even if
+            their failure is final. A step whose error is being handled needs no entry.
     """
 
-    def __init__(self, delay: str | float | timedelta | None = None) -> None:
+    reopen: tuple[str, ...] = ()
+
+    def __init__(
+        self, delay: str | float | timedelta | None = None, *, reopen: Iterable[str] = ()
+    ) -> None:
         super().__init__(delay)
         self.delay = delay
+        if reopen != ():
+            self.reopen = _step_names(reopen)
+
+
+def _step_names(reopen: object) -> tuple[str, ...]:
+    if isinstance(reopen, Iterable) and not isinstance(reopen, str | bytes):
+        names = tuple(reopen)
+        if all(isinstance(name, str) for name in names):
+            return names
+    raise TypeError(f'reopen must be a list of step names, such as ["name"], got {reopen!r:.80}')
 
 
 class Reject(DeliveryOutcome):

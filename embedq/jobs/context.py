@@ -134,6 +134,7 @@ class JobContext:
                 self._redactor,
                 is_async=self.task is not None or getattr(self.job, "is_async", False),
                 is_strict=getattr(self.job, "strict_replay", False),
+                function=getattr(self.job, "function", None),
             )
             self.used_waits = self.used_waits or waits  # type: ignore[redundant-expr]  # threads
         return self.used_waits
@@ -496,8 +497,8 @@ def _async_configurable(plain: Callable[..., object]) -> AsyncStepFunction:
 def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a function and store its result, so that later attempts of the job skip the call.
 
-    A step that did not finish runs again. Outside a job, the function is always called. An error
-    that the job catches before a wait is stored too, and is raised again in later runs.
+    A step that did not finish runs again. Outside a job, the function is always called. Its error
+    is stored too once the job has continued after it, and is raised again in later runs.
 
     `step.using(retry=RetryPolicy(...))` returns a `step` function whose steps are retried by that
     policy, without using the job's attempts. Their final failure is stored.

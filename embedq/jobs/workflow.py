@@ -1,4 +1,7 @@
-"""Steps that suspend a job: `gather`, `wait_for`, `sleep`, `first` and `continue_as`."""
+"""Steps that suspend a job: `gather`, `wait_for`, `sleep`, `first` and `continue_as`.
+
+`patched` chooses between the old and the new code of a job that was suspended.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ from embedq.jobs.workflows.children import checked_calls, child_results, stored_
 from embedq.jobs.workflows.concurrency import finish_steps
 from embedq.jobs.workflows.continuation import continuation
 from embedq.jobs.workflows.mismatches import has_calls
+from embedq.jobs.workflows.starts import patch_applies
 from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.limits import LIMITS
 from embedq.names import check_key
@@ -340,6 +344,23 @@ def _continue_as(waits: Waits, call: JobCall[Any]) -> NoReturn:
     waits.end_run(ending)
 
 
+def patched(name: str) -> bool:
+    """Return whether the running job takes the new branch of a change to its code.
+
+    The answer is stored, so every run of the job gets the same one. An async job calls this
+    function too, without `await`. Outside a job, it returns True.
+
+    Args:
+        name: Identifies the change within the job. It can equal the name of a step.
+
+    Returns:
+        False if the job had passed this point under other code, and True otherwise.
+    """
+    check_key(name, "patch name")
+    context = CURRENT_JOB.get()
+    return context is None or patch_applies(context.waits, name)
+
+
 @overload
 async def agather(
     name: str,
@@ -405,14 +426,19 @@ async def acontinue_as(call: JobCall[Any]) -> NoReturn:
 
 
 def _enter(waits: Waits, wait: _Wait[T]) -> T:
-    return _run(
-        waits, lambda: wait.outcome(waits.enter(wait.request, wait.children, wait.differs))
-    )
+    def enter() -> T:
+        if (start := waits.start(wait.request)).needs_check:
+            start.check()
+        return wait.outcome(waits.enter(wait.request, wait.children, wait.differs))
+
+    return _run(waits, enter)
 
 
 async def _aenter(wait: _Wait[T]) -> T:
     scheduler = current_job().scheduler()
     async with PreserveError(scheduler.operation(str(wait.request.name))):
+        if (start := current_job().waits.start(wait.request)).needs_check:
+            await scheduler.check_start(start)
         return await scheduler.enter(wait.request, wait.children, wait.differs, wait.outcome)
 
 

@@ -11,7 +11,6 @@ NOTE_PREFIX: Final = "\x1c"
 WARNING_PREFIX: Final = "\x1d"
 _SUSPENSION_PREFIX: Final = "\x1e"
 DECODED_PREFIX: Final = "\x1f"
-CAUGHT_PREFIX: Final = f"{NOTE_PREFIX}caught "
 #: The key which records that a run's timers have expired in another order than in a replay.
 REORDERED_TIMERS: Final = f"{NOTE_PREFIX}reordered"
 #: The start of the warning of a job that cannot get a Spark session. The error follows.
@@ -23,9 +22,9 @@ def timers(name: str, number: int) -> str:
     return f"{NOTE_PREFIX}{number} {name}"
 
 
-def caught(step: str) -> str:
-    """Return the key for a step whose error is not stored, but precedes another step."""
-    return CAUGHT_PREFIX + step
+def patch(name: str) -> str:
+    """Return the key for the answer of `patched`."""
+    return f"{NOTE_PREFIX}patched {name}"
 
 
 def start_marker(seq: int) -> str:

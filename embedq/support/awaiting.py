@@ -269,6 +269,11 @@ def unretrieved_exception(future: Future[Any]) -> BaseException | None:
     return getattr(future, "_exception", None)
 
 
+def is_unseen(future: object) -> bool:
+    """Return whether a future has ended with an exception that nothing has retrieved."""
+    return bool(getattr(future, "_log_traceback", False))
+
+
 def executor_call() -> ExecutorFuture[Any] | None:
     """Return the future of the call that this thread runs for a `ThreadPoolExecutor`, or None."""
     return _call_of(inspect.currentframe())

@@ -66,7 +66,7 @@ def test_caught_error_is_raised_again_after_any_wait(app, box, wait, then):
     assert (card.calls, wallet.calls) == (1, 1)
 
 
-def test_retry_repeats_the_steps_that_have_failed_since_the_last_wait(app, box):
+def test_retry_keeps_the_failures_that_other_steps_have_followed(app, box):
     before, after, mail = Service(1), Service(1), Service(1)
 
     @app.job
@@ -79,7 +79,7 @@ def test_retry_repeats_the_steps_that_have_failed_since_the_last_wait(app, box):
         step("mail", mail)
 
     job.enqueue().result()
-    assert (before.calls, after.calls) == (1, 2)
+    assert (before.calls, after.calls, mail.calls) == (1, 1, 2)
 
 
 def test_polling_loop_can_reuse_the_name_of_its_step(app, box):
@@ -137,7 +137,7 @@ def test_step_that_was_compensated_is_repeated_only_on_request(app, box, asks_fo
     box.advance("1h")
     if not asks_for_retry:
         assert (handle.status().state, handle.status().attempts, ship.calls) == ("failed", 1, 1)
-        app.jobs.redrive([handle.id])
+        app.jobs.redrive([handle.id], reopen=["ship"])
     assert handle.result() == 2
 
 
@@ -746,14 +746,14 @@ def test_large_values_are_read_singly(app, box, monkeypatch):
 
 
 @pytest.mark.parametrize("table", ["job_step", "job_step_error"])
-def test_damaged_entry_fails_the_job_until_its_step_is_renamed(app, box, table):
-    intact, service, name = Service(), Service(table == "job_step_error"), "damaged"
+def test_damaged_entry_fails_the_job_until_its_step_is_reopened(app, box, table):
+    intact, service = Service(), Service(table == "job_step_error")
 
     @app.job(retry=ONCE)
     def job():
         step("intact", intact)
         with contextlib.suppress(ConnectionError):
-            step(name, service)
+            step("damaged", service)
         sleep("pause", "1h")
 
     handle = job.enqueue()
@@ -763,9 +763,8 @@ def test_damaged_entry_fails_the_job_until_its_step_is_renamed(app, box, table):
     with pytest.raises(JobFailed, match="damaged"):
         handle.result()
     assert service.calls == 1
-    assert "rename the step and redrive" in handle.status().error.message
-    name = "renamed"
-    app.jobs.redrive([handle.id])
+    assert "--reopen 'damaged'" in handle.status().error.message
+    app.jobs.redrive([handle.id], reopen=["damaged"])
     handle.result()
     assert (intact.calls, service.calls) == (1, 2)
 

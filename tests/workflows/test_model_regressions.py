@@ -106,10 +106,13 @@ def test_stored_error_can_be_raised_earlier_after_a_later_step_has_run_again(app
             raise  # the first run does not get here, so it has handled this error
 
     handle = order.enqueue()
-    for _ in range(3):
+    for _ in range(2):
         box.advance("1h")
         app.jobs.redrive([handle.id])
-    assert (handle.status().state, len(charges), len(refunds)) == ("succeeded", 2, 2)
+    box.advance("1h")
+    assert (handle.status().state, len(charges), len(refunds)) == ("failed", 1, 2)
+    app.jobs.redrive([handle.id], reopen=["charge"])
+    assert (handle.result(), len(charges), len(refunds)) == (None, 2, 2)
 
 
 def test_redrive_does_not_repeat_a_redriven_child_whose_result_has_expired(app, box):
@@ -178,6 +181,6 @@ def test_redrive_reopens_the_earlier_of_two_errors_before_a_signal_that_had_arri
     handle = order.enqueue()
     handle.signal("reviewed")
     assert box.run_until_idle()[-1].outcome == "dead"
-    app.jobs.redrive([handle.id])
+    app.jobs.redrive([handle.id], reopen=["charge"])
     handle.result()
     assert charges == ["step", "step"]

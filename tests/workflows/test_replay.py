@@ -10,7 +10,6 @@ from embedq import (
     Broker,
     JobCancelled,
     JobFailed,
-    Reject,
     Retry,
     RetryPolicy,
     asleep,
@@ -186,50 +185,6 @@ def test_retry_after_a_wait_repeats_the_step_up_to_max_attempts(app, box, wait, 
             handle.result()
         assert service.calls == calls
         app.jobs.redrive([handle.id])
-
-
-@pytest.mark.parametrize("policy", [None, ONCE], ids=["plain", "policy"])
-def test_retry_of_a_compensated_step_is_reported(app, box, caplog, policy):
-    ship = Service(1)
-
-    @app.job
-    def job():
-        try:
-            step.using(retry=policy)("ship", ship)
-        except ConnectionError:
-            step("refund", int)
-            raise
-
-    handle = job.enqueue()
-    box.advance("1h")
-    is_reported = "ran step 'refund' while it handled the error of step 'ship'" in caplog.text
-    assert (handle.status().state, ship.calls, is_reported) == (
-        ("failed", 1, False) if policy else ("succeeded", 2, True)
-    )
-
-
-@pytest.mark.parametrize("ending", ["after the block", "reject", "called again", "wait"])
-def test_compensation_is_reported_if_the_failed_step_can_run_again(app, box, caplog, ending):
-    ship = Service(1)
-
-    @app.job(retry=ONCE)
-    def job():
-        try:
-            step("ship", ship)
-        except ConnectionError:
-            step("refund", int)
-            if ending == "reject":
-                raise Reject from None
-        if ending == "called again":
-            step("ship", ship)
-        if ending == "wait":
-            sleep("pause", 1)
-        raise ValueError
-
-    handle = job.enqueue()
-    box.advance("1h")
-    assert handle.status().state == "failed"
-    assert ("ran step 'refund'" in caplog.text) == (ending in {"after the block", "reject"})
 
 
 @pytest.mark.parametrize("has_fallback", [True, False])

@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -750,70 +748,3 @@ def test_step_that_a_redrive_repeats_keeps_its_turn_while_it_runs(app, box):
 
 
 # Retries
-
-
-KILLED_AFTER_A_FALLBACK = """
-import asyncio, contextlib, os, sys, embedq
-from embedq import astep, current_job, step
-broker, calls, then = embedq.Broker(sys.argv[1], durability="normal"), [], sys.argv[3]
-def tool():
-    calls.append(current_job().attempt)
-    if calls == [1]:
-        raise ConnectionError
-def kill():
-    if current_job().attempt == 1:
-        os._exit(9)
-def plain():
-    with contextlib.suppress(ConnectionError):
-        step("tool", tool)
-    step("fallback", int)
-    if then == "repetition" and calls == [1]:
-        step("tool", tool)
-    if then == "wait":
-        embedq.sleep("pause", 0.01)
-    kill()
-async def timed():
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(0.2 if current_job().attempt == 1 else None):
-            await astep("tool", asyncio.sleep, 600 if current_job().attempt == 1 else 0)
-    await astep("fallback", int)
-    kill()
-job = broker.job(globals()[sys.argv[2]], name="job")
-with broker:
-    handle = broker.get_job((broker.jobs.list() or [job.enqueue()])[0].id)
-    handle.result(60)
-    print(*handle.status().warnings)
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("function", "then"),
-    [("plain", "fallback"), ("timed", "fallback"), ("plain", "repetition"), ("plain", "wait")],
-)
-def test_step_that_runs_again_after_its_fallback_and_a_kill_has_a_warning(path, function, then):
-    command = [sys.executable, "-c", KILLED_AFTER_A_FALLBACK, str(path), function, then]
-    runs = [subprocess.run(command, capture_output=True, text=True, check=False) for _ in range(2)]
-    assert [each.returncode for each in runs] == [9, 0], runs[1].stderr
-    assert ("step 'tool' runs again" in runs[1].stdout) == (then == "fallback")
-
-
-@pytest.mark.parametrize("then", ["fallback", "failure", "repetition", "wait"])
-def test_retry_that_repeats_a_replaced_step_has_a_warning(app, box, caplog, then):
-    tool, model = Service(1), Service(1)
-
-    @app.job
-    async def job():
-        with contextlib.suppress(ConnectionError):
-            await astep("tool", tool)
-        if then != "failure":
-            await astep("fallback", int)
-        if then == "repetition" and tool.calls == 1:
-            await astep("tool", tool)
-        if then == "wait":
-            await asleep("pause", 1)
-        await astep("model", model)
-
-    job.enqueue().result()
-    is_warned = "ran step 'fallback' while it handled the error of step 'tool'" in caplog.text
-    assert is_warned == (then == "fallback")

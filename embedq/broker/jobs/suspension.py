@@ -53,6 +53,9 @@ class WaitRequest(msgspec.Struct, frozen=True):
     signals: list[str] | None = None
     turn: int | None = None
     is_interrupted: bool = False
+    #: The step that contains it, and the digests of its callers that are not stored yet.
+    parent: str | None = None
+    code: journal.StoredCode | None = None
 
 
 class Children(msgspec.Struct, frozen=True):
@@ -196,7 +199,7 @@ def _open_op(engine: Core, seq: int, request: WaitRequest, queues: list[QueueSta
     signals = None if request.signals is None else msgspec.json.encode(request.signals).decode()
     return OpenWait(
         *(seq, name, request.kind, now, deadline, total, request.digest, ids, request.position),
-        *(signals, request.turn, request.is_interrupted),
+        *(signals, request.turn, request.is_interrupted, request.parent, request.code),
     )
 
 

@@ -66,12 +66,20 @@ def run_now(common: GlobalOptions, /, job_ids: tuple[str, ...], **filters: Any) 
     help="Repeat this finished step, or this failed wait or step even if the job has handled the "
     "failure. Later steps, such as a refund, are neither undone nor repeated. Repeatable.",
 )
+@click.option(
+    "--accept-changes",
+    is_flag=True,
+    help="Let changed code start new steps although it has not reached finished ones. A renamed "
+    "step then runs again.",
+)
 @with_global_options
 def redrive(
     common: GlobalOptions,
     /,
     job_ids: tuple[str, ...],
     reopen: tuple[str, ...],
+    *,
+    accept_changes: bool,
     **filters: Any,  # noqa: ANN401
 ) -> None:
     """Enqueue failed jobs again, given by id or by filter. Their finished steps are kept."""
@@ -87,7 +95,13 @@ def redrive(
             return [*map(redactor().for_body(job.body if job else None).text, names)]
 
         return actions.redrive(
-            backend, seqs, by="command line", reopen=reopen, hide=hide, unchanged=unchanged
+            backend,
+            seqs,
+            by="command line",
+            reopen=reopen,
+            accept_changes=accept_changes,
+            hide=hide,
+            unchanged=unchanged,
         )
 
     _apply(common, selected, action, "redriven", expected if job_ids else None, unchanged)

@@ -99,6 +99,7 @@ def redrive(
     *,
     by: str,
     reopen: Iterable[str] = (),
+    accept_changes: bool = False,
     hide: Hide = lambda _seq, names: names,
     unchanged: dict[int, list[str]] | None = None,
 ) -> list[int]:
@@ -109,6 +110,7 @@ def redrive(
         seqs: The jobs. A child precedes its parent, so that it can reopen the parent's wait.
         by: Who requested the redrive.
         reopen: The steps and failed waits to repeat. Each must exist in at least one of the jobs.
+        accept_changes: Whether the jobs continue although their code has changed.
         hide: Redacts the names in `unchanged` and in errors.
         unchanged: Receives the names that could be reopened in each job where nothing was.
     """
@@ -122,7 +124,9 @@ def redrive(
         job = jobs[seq]
         others = {} if unchanged is None else unreopened(backend, [job.seq], names)
         ids = (backend.ids.encode(job.seq),)
-        letter = DeadLetterFilter(ids, group=JOB_GROUP, reopen=names, repeat=finished)
+        letter = DeadLetterFilter(
+            ids, group=JOB_GROUP, reopen=names, repeat=finished, accept_changes=accept_changes
+        )
         with suppress(UnknownMessage):  # another process has redriven or purged it
             if backend.admin.redrive(job.queue, letter, by):
                 redriven.append(seq)
@@ -204,8 +208,8 @@ def _finished_steps(
     raise InvalidOption(
         f"cannot reopen {format_names(unknown)}: {subject} no such step or failed wait; "
         + (f"expected one of {format_names(shown)}" if shown else "nothing can be reopened"),
-        hint="no job was redriven; correct the name or omit it; a step that has failed since "
-        "the last wait runs again in every redrive",
+        hint="no job was redriven; correct the name or omit it; a failed step that no other step "
+        "or wait has followed runs again in every redrive",
         argument="reopen",
         valid=failures,
         finished=steps,

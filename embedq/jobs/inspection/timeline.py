@@ -26,6 +26,7 @@ _OUTCOMES: Final = {
     "repeat": "pending",
     "retrying": "retrying",
     "caught": "failed",
+    "handled": "failed",
     "discarded": "failed",
     "final": "failed",
 }
@@ -207,7 +208,7 @@ def _detail(stored: EntryRecord) -> str:
             return "no children"
         text = f"{succeeded:,} of {total:,} {'child' if total == 1 else 'children'} succeeded"
         return f"{text}, {failed:,} failed or cancelled" if failed else text
-    if stored.state == "caught":
+    if stored.state in {"caught", "handled"}:
         return "the job handled the error"
     if stored.state == "discarded":
         return "the step was reopened"

@@ -82,6 +82,8 @@ class AsyncStepCall(StepCall):
     ) -> object:
         """Let the task compensate if its TaskGroup cancels it for the job's cancellation."""
         try:
+            if (start := self._announce()).needs_check:
+                await self._scheduler.check_start(start)
             return await self._aoutcome(args, kwargs)
         except asyncio.CancelledError:
             if self._running.outer or not self._scheduler.is_cancelled_by_group():
@@ -121,8 +123,7 @@ class AsyncStepCall(StepCall):
                 raise await self._interrupt()
             if waits.period is not None:
                 await waits.period.aend()
-            has_unsaved = waits.journal.turns.unsaved or waits.journal.has_unsaved_notes
-            if waits.has_history is False and not has_unsaved:
+            if waits.has_history is False and not waits.journal.has_unsaved_observations:
                 self._start()
             else:
                 await scheduler.call(self._start)
@@ -218,16 +219,19 @@ class AsyncStepCall(StepCall):
             while journal.turns.has_earlier(self._key):  # noqa: ASYNC110  # they can cause it
                 await asyncio.sleep(_CANCELLATION_MARGIN_S)
         except asyncio.CancelledError as error:
-            journal.note_failure(error, "caught", self._name, stored.number)
+            journal.note_stored_error(error, stored, self._running, is_replayed=False)
             raise
-        if journal.has_later_effects(self._waits.used):
+        # The failure of another task, which has been reopened, can have caused the cancellation.
+        is_reopened = journal.is_concurrent and bool(journal.reopened)
+        if not is_reopened and journal.has_later_effects(self._waits.used):
             refusal = UsageError(
                 f"the job cancelled step {self._name!r} in an earlier run and continued with "
                 f"other steps, but has not done so again within {seconds:.0f} s",
-                hint="restore the earlier timeout around the step, then redrive the job",
+                hint="restore the earlier timeout around the step and redrive the job, or run the "
+                f"step again with --reopen {self._name!r}",
             )
             self._waits.refuse(refusal)
         self._withdraw()
-        discarded = replace(stored, state="discarded")
+        discarded = replace(stored, state="discarded", parent=self._running.parent)
         await self._scheduler.call(partial(journal.save_errors, [discarded]))
         self._is_replayed = False

@@ -36,6 +36,11 @@ class RunningStep:
         for step in self.outer:
             step.has_nested = True
 
+    @property
+    def parent(self) -> str | None:
+        """The name of the innermost step that contains this one."""
+        return self.outer[-1].name if self.outer else None
+
     def __enter__(self) -> Self:
         self._token = INNERMOST_STEP.set(self)
         self._running.add(self)

@@ -4,25 +4,33 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Container
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final, Literal
 
-from embedq.broker.delivery import Delivery
+from msgspec.structs import replace
+
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry
 from embedq.jobs.attempt import call_store, write_fenced
-from embedq.jobs.step_errors.omitted import OmittedError
 from embedq.jobs.step_errors.stored_errors import encode_error
 from embedq.jobs.step_errors.substitutions import UNDEFINED
+from embedq.jobs.workflows.callers import Callers
+from embedq.jobs.workflows.code_changes import CodeRecord
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
+from embedq.jobs.workflows.failures import FORGOTTEN, Failure, among, related_errors
+from embedq.jobs.workflows.receipts import Receipts
 from embedq.jobs.workflows.replay import Replay
 from embedq.jobs.workflows.turns import Key, Turns
+from embedq.jobs.workflows.unreached import Unreached
 from embedq.storage import job_state_keys
 from embedq.storage.read.journal import Cause, StepError
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
+
+if TYPE_CHECKING:
+    from embedq.jobs.workflows.waits import Waits
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -34,28 +42,11 @@ _BATCH_ERRORS: Final = 100
 _BATCH_BYTES: Final = 4 << 20
 
 
-class Failure(NamedTuple):
-    """An unsuccessful outcome that a run has met.
-
-    `kind` is that of the wait, the state of a step's error, or "returned" for an error that a
-    gather has returned. `actions`, `waits` and `sections` are the journal's counters at that time.
-    """
-
-    error: BaseException
-    kind: Literal["gather", "signal", "returned", "caught", "final"]
-    name: str
-    number: int
-    actions: int
-    waits: int
-    sections: int
-    is_replayed: bool
-
-
 class Journal:
     """The stored outcomes of a job, which one request loads for the whole run."""
 
-    def __init__(self, delivery: Delivery[Any], started: float, *, is_async: bool) -> None:
-        self._started = started
+    def __init__(self, run: Waits, started: float, *, is_async: bool) -> None:
+        self._started, delivery = started, run.delivery
         self._delivery, backend = delivery, delivery.backend
         load = partial(backend.admin.job_journal, with_order=is_async)
         stored = call_store(delivery, load, delivery.seq)
@@ -88,8 +79,6 @@ class Journal:
         self.has_unsaved_notes = any(self.state.warnings.values())
         #: Whether an earlier run has left the order of its timers for a replay to report.
         self.has_reordered_timers = bool(self._notes.get(job_state_keys.REORDERED_TIMERS))
-        #: The steps after whose errors an interrupted run has started other steps.
-        self._caught = {key for key in self._notes if key.startswith(job_state_keys.CAUGHT_PREFIX)}
         self._saving = new_lock()
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
@@ -112,17 +101,35 @@ class Journal:
         self.action_count = 0
         #: How many waits, reopened steps and steps with a backoff the run has reached.
         self.wait_count = 0
-        #: The errors of steps since the last wait, and the steps that contain them.
-        self.unsaved: list[tuple[StepError, tuple[RunningStep, ...]]] = []
-        #: The stored outcomes that the run has met.
+        #: The failures that the run has met.
         self.failures: list[Failure] = []
         #: How many of them precede the job's cancellation. None means all so far.
         self._before_cancellation = 0 if self.state.cleanup in {None, "requested"} else None
-        # Only one unsaved exception is kept, because each refers to the variables of its frames.
-        # Concurrent tasks can raise any of theirs, so all of those are kept.
-        self._unsaved_failures: list[Failure] = []
-        #: The first step that has run in the handler of an unsaved error, or finished after one.
-        self.compensations: dict[str, str] = {}
+        #: The failures of steps that are not stored yet, and those that have just become final.
+        self.unsaved: list[Failure] = []
+        self._newly_handled: list[Failure] = []
+        #: The failures of steps since the last wait that still have their exception.
+        self._recent: list[tuple[Failure, object]] = []
+        self.callers = Callers()
+        self.receipts = Receipts(self.callers, run.running)
+        self.code = CodeRecord(self.state.code, run.function, has_entries=stored.has_entries)
+        self._has_entries, self._used = stored.has_entries, run.used
+        #: The steps that have failed and the waits that were cancelled, whose names are free.
+        self.left: set[str] = set()
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a stored outcome can be replayed without recording anything about its caller."""
+        return self.code.is_current and not (self.is_concurrent or self.receipts.open)
+
+    @property
+    def has_unsaved_observations(self) -> bool:
+        """Whether `save_observations` would need a request."""
+        return bool(self.turns.unsaved or self.has_unsaved_notes or self._newly_handled)
+
+    def has_entry(self, name: str) -> bool:
+        """Return whether the run has loaded an outcome of a step or wait."""
+        return name in self.results or name in self.errors or self.has_ended(name)
 
     def has_wait(self, name: str) -> bool:
         """Return whether a gather or a wait for signals is known to be stored."""
@@ -222,7 +229,9 @@ class Journal:
         self._notes[key], self.has_unsaved_notes = value, True
 
     def save_observations(self, *, with_attempts: bool = False) -> None:
-        """Store the new turns and notes. No step or child may start before that."""
+        """Store the new turns, notes and final errors. No step or child may start before that."""
+        if self._newly_handled:
+            self._save_handled()
         with_attempts = with_attempts and self.has_unsaved_attempts
         if not (with_attempts or self.turns.unsaved or self.has_unsaved_notes):
             return
@@ -241,75 +250,80 @@ class Journal:
     # Errors
 
     def note_failure(
-        self,
-        error: BaseException,
-        kind: Literal["gather", "signal", "returned", "caught", "final"],
-        name: str,
-        number: int = 0,
-        *,
-        is_replayed: bool = False,
+        self, error: BaseException, kind: Literal["gather", "signal", "returned"], name: str
     ) -> None:
-        """Record that a step or wait raises or returns `error`, which is stored."""
-        self.failures.append(Failure(error, kind, name, number, *self._counts(), is_replayed))
+        """Record that a wait raises or returns `error`."""
+        self.failures.append(Failure(error, kind, name, 0, *self._counts()))
 
     def _counts(self) -> tuple[int, int, int]:
         return self.action_count, self.wait_count, len(self.sections)
 
+    def note_stored_error(
+        self, error: BaseException, entry: StepError, step: RunningStep, *, is_replayed: bool
+    ) -> Failure:
+        """Record that the caller receives the error of a step, which has an entry."""
+        kind: Literal["final", "caught"] = "final" if entry.state == "final" else "caught"
+        failure = Failure(error, kind, step.name, entry.number, *self._counts(), is_replayed)
+        failure.is_handled, failure.outer = entry.is_handled, step.outer
+        self.failures.append(failure)
+        if not failure.is_handled:
+            self.receipts.add(failure, step)
+        return failure
+
     def note_step_error(
         self, error: BaseException, number: int, step: RunningStep, turn: int | None
     ) -> None:
-        """Record an error that is stored if the job reaches a wait."""
+        """Record an error that is stored if the job reaches a wait, or continues after it."""
         elapsed_ms = to_ms(SystemClock.monotonic() - self._started)
         data, now = encode_error(error), self._delivery.backend.now_ms()
         name, attempts = step.name, self.reopened.get(step.name, 0) + 1
-        stored = StepError(name, number, "caught", data, attempts, now, elapsed_ms, turn)
-        self.unsaved.append((stored, step.outer))
-        if not self.is_concurrent:
-            self._unsaved_failures.clear()
-        failure = Failure(error, "caught", name, number, *self._counts(), is_replayed=False)
-        self._unsaved_failures.append(failure)
+        entry = StepError(name, number, "caught", data, attempts, now, elapsed_ms, turn)
+        entry = replace(entry, parent=step.parent)
+        failure = self.note_stored_error(error, entry, step, is_replayed=False)
+        failure.unsaved = entry
+        self.unsaved.append(failure)
+        self._forget_errors(error, step.thread)
+        self._recent.append((failure, step.thread))
 
-    def note_compensation(self, name: str, handled: BaseException) -> None:
-        """Record that the job starts the step `name` while it handles an exception."""
-        for each in self._among(self._unsaved_failures, handled, context=True):
-            if each.name != name:
-                self.compensations.setdefault(each.name, name)
+    def _forget_errors(self, latest: BaseException, thread: object) -> None:
+        """Release the earlier exceptions of a thread, except those that it is still handling."""
+        if self.is_concurrent:  # the tasks can raise any of theirs
+            return
+        handling = set(map(error_identity, related_errors(latest, context=True)))
+        for entry in self._recent[:]:
+            if entry[1] is thread and error_identity(entry[0].error) not in handling:
+                entry[0].error = FORGOTTEN
+                with suppress(ValueError):
+                    self._recent.remove(entry)
 
-    def note_new_call(self, name: str) -> None:
-        """Warn if a step runs again after a crash, and record the errors that precede it."""
-        if self._caught and (key := job_state_keys.caught(name)) in self._caught:
-            self._caught.discard(key)
-            self._notes.pop(key, None)
-            self.warn(
-                f"step {name!r} runs again, although an interrupted attempt ran other steps after "
-                "its error, so the job may take another branch; to make that error final, use "
-                "step.using(retry=...), and put a timeout inside the step instead of around it"
-            )
-        for error, outer in self.unsaved[:_WARNINGS_MAX]:
-            key = job_state_keys.caught(error.name)
-            if not outer and error.name != name and key not in self._notes:
-                self._note(key, 1)
+    def note_handled(self, failures: list[Failure]) -> None:
+        """Record that some failures of steps are final. `save_observations` stores that."""
+        for each in failures:
+            each.is_handled = True
+        self._newly_handled += failures
 
-    def forget_caught(self) -> None:
-        """Remove the notes of `note_new_call`, because their errors are stored or reported."""
-        for key in _keys_with_prefix(self._notes, job_state_keys.CAUGHT_PREFIX):
-            if key not in self._caught:  # this run has not reached that step
-                self._notes.pop(key, None)
-                self.has_unsaved_notes = True
+    def _save_handled(self) -> None:
+        with self._saving:
+            failures = self._newly_handled[:]
+            if stored := [(each.name, each.number) for each in failures if each.unsaved is None]:
+                save = self._delivery.backend.admin.job_handle_step_errors
+                write_fenced(self._delivery, save, stored)
+            self._save_failures(failures)
+            del self._newly_handled[: len(failures)]
 
-    def note_result(self, name: str, earlier_errors: int) -> None:
-        """Record the result of a step that has started after some of the unsaved errors."""
-        for error, _ in reversed(self.unsaved[:earlier_errors]):
-            if error.name in self.compensations:  # so are the earlier ones
-                break
-            self.compensations[error.name] = name
-        self.compensations.pop(name, None)
-        self.note_entries()
-
-    @staticmethod
-    def _among(failures: list[Failure], error: BaseException, *, context: bool) -> list[Failure]:
-        related = set(map(error_identity, related_errors(error, context=context)))
-        return [each for each in failures if error_identity(each.error) in related]
+    def _save_failures(self, failures: list[Failure]) -> None:
+        """Store those of some failures that have no entry. The caller must hold `_saving`."""
+        entries = [
+            replace(entry, state="handled") if each.is_handled else entry
+            for each in failures
+            if (entry := each.unsaved) is not None
+        ]
+        self.save_errors(list(map(self.turns.with_latest_turn, entries)))
+        for each in failures:
+            each.unsaved = None
+            with suppress(ValueError):
+                self.unsaved.remove(each)
+        self.note_entries(len(entries))
 
     def note_cancellation(self) -> None:
         """Record that a wait raises the job's cancellation, which makes earlier outcomes final."""
@@ -320,26 +334,18 @@ class Journal:
         """Forget the errors inside a step that has ended, because its own outcome is replayed."""
         if not step.has_nested:
             return
-        for entry in [each for each in self.unsaved if step in each[1]]:
-            self.unsaved.remove(entry)
+        self.receipts.discard_inside(step)
+        for each in [each for each in self.unsaved if step in each.outer and not each.is_handled]:
+            self.unsaved.remove(each)
 
     def save_caught_errors(self) -> None:
         """Store the errors of the steps since the last wait."""
-        if not self.unsaved:
-            self._unsaved_failures.clear()
-            return
-        with self._saving:
-            unsaved, failures = self.unsaved[:], self._unsaved_failures[:]
-            self.save_errors([self.turns.with_latest_turn(error) for error, _ in unsaved])
-            for entry in unsaved:  # a task may have added another one in the meantime
-                with suppress(ValueError):
-                    self.unsaved.remove(entry)
-            del self._unsaved_failures[: len(failures)]
-        for error, _ in unsaved:
-            self.compensations.pop(error.name, None)
-        self.note_entries(len(unsaved))
-        self.forget_caught()
-        self.failures += failures
+        self._recent.clear()
+        if self._newly_handled:
+            self._save_handled()
+        if self.unsaved:
+            with self._saving:
+                self._save_failures(self.unsaved[:])
 
     def save_errors(self, errors: list[StepError]) -> None:
         """Store errors of steps, in commits of a size that every host accepts."""
@@ -348,24 +354,35 @@ class Journal:
             part.append(each)
             size += len(each.error)
             if size >= _BATCH_BYTES or len(part) == _BATCH_ERRORS or count == len(errors):
-                write_fenced(self._delivery, save, part)
+                write_fenced(self._delivery, save, part, code := self.code.unsaved())
+                self.code.note_saved(code)
                 part, size = [], 0
 
+    @property
+    def has_stored_failures(self) -> bool:
+        """Whether the run has met a failure that a retry or a redrive could reopen."""
+        return any(each.unsaved is None for each in self.failures)
+
     def causes(self, error: BaseException) -> list[Failure]:
-        """Return the outcomes that have made the run end with `error`."""
-        if found := self._among(self.failures, error, context=False):
+        """Return the stored outcomes that have made the run end with `error`."""
+        stored = [each for each in self.failures if each.unsaved is None]
+        if found := among(stored, related_errors(error)):
             return found
-        # The job's own exception follows from an outcome only if it has done nothing else since,
-        # or if it asks for the retry of a step.
+        # The job's own exception follows from an outcome only if it has done nothing else since.
         handling = set(map(error_identity, related_errors(error, context=True)))
         return [
             each
-            for each in self.failures
-            if (each.actions == self.action_count or self.is_retried(each, error))
+            for each in stored
+            if (not each.is_handled if each.number else each.actions == self.action_count)
             and (isinstance(error, Retry) or not self._was_handled(each))
             and each.kind != "signal"
             and (each.kind == "returned" or error_identity(each.error) in handling)
         ]
+
+    def reopenable(self, failures: list[Failure]) -> list[Failure]:
+        """Return those of some failures that do not precede the job's cancellation."""
+        final = set(self.failures[: self._before_cancellation])
+        return [each for each in failures if each not in final]
 
     def has_diverged(self, failure: Failure, used: set[str]) -> bool:
         """Return whether a replayed error has ended the run, though an earlier run acted on it.
@@ -377,7 +394,9 @@ class Journal:
         return bool(has_acted) and (may_be_renamed or self._was_handled(failure))
 
     def _was_handled(self, failure: Failure) -> bool:
-        """Return whether an earlier run got past an error to a wait, which this one has not."""
+        """Return whether an earlier run got past an error to a step or wait, but not this one."""
+        if failure.is_handled:
+            return failure.is_replayed and failure.actions == self.action_count
         is_before_its_wait = failure.kind == "caught" and failure.waits == self.wait_count
         return failure.is_replayed and is_before_its_wait
 
@@ -386,23 +405,12 @@ class Journal:
         gathers = [name for name, wait in self.waits.items() if wait.kind == "gather"]
         return not used.issuperset((*self.results, *gathers))
 
-    def is_retried(self, failure: Failure, error: BaseException) -> bool:
-        """Return whether the retry after `error` repeats a step whose error was stored.
-
-        After a compensation, that happens only if the job asks for it.
-        """
-        has_only_slept = failure.actions == self.action_count
-        return failure.kind == "caught" and (has_only_slept or isinstance(error, Retry))
-
-    def save_cause(self, failures: list[Failure], error: BaseException) -> int:
-        """Tell the host what a retry or a redrive must reopen, even if that is nothing.
-
-        Returns how many attempts have failed by a step that the retry repeats.
-        """
-        final = {id(each) for each in self.failures[: self._before_cancellation]}
-        failures = [each for each in failures if id(each) not in final]
+    def save_cause(
+        self, failures: list[Failure], retried: list[Failure], error: BaseException
+    ) -> None:
+        """Tell the host what a redrive and a retry must reopen, even if that is nothing."""
+        failures = self.reopenable(failures)
         steps = [(each.name, each.number) for each in failures if each.number]
-        retried = [each for each in failures if self.is_retried(each, error)]
         waits = list({each.name: None for each in failures if not each.number})
         if retried:  # the retry continues from the section of the first of these steps
             kept = self.sections[: min(each.sections for each in retried) - 1]
@@ -410,10 +418,43 @@ class Journal:
             self._attempts = {key: self._attempts[key] for key in kept if key in self._attempts}
             self.save_observations(with_attempts=True)
         repeated = [(each.name, each.number) for each in retried]
-        is_raised = bool(self._among(failures, error, context=False))
+        is_raised = bool(among(failures, related_errors(error)))
         cause = Cause(self._delivery.attempt, waits, steps, repeated, is_raised)
         write_fenced(self._delivery, self._delivery.backend.admin.job_save_cause, cause)
-        return max((self.reopened.get(each.name, 0) + 1 for each in retried), default=0)
+
+    # Changes of the code
+
+    @cached_property
+    def unreached(self) -> Unreached:
+        """The entries that the run has not reached. The first access asks the host."""
+        delivery, used, left = self._delivery, self._used, self.left
+        outline = call_store(delivery, delivery.backend.admin.job_outline, delivery.seq)
+        reopened = [*self.reopened, *self.state.code.reopened]
+        return Unreached(outline, reopened, lambda name: name in used or name in left)
+
+    def has_got_further(self, enclosing: Container[str]) -> bool:
+        """Return whether an earlier run has continued beyond the caller's position."""
+        if not self._has_entries:
+            return False
+        return self.turns.has_stored_outcomes or self.unreached.has_latest(enclosing)
+
+    def adopt_code(self) -> None:
+        """Replace the stored digests with those of the loaded code."""
+        with self._saving:
+            if not self.code.is_current:
+                save = self._delivery.backend.admin.job_replace_code
+                write_fenced(self._delivery, save, self.code.adopt())
+
+    def patch(self, name: str) -> bool | None:
+        """Return the answer that `patched` has given for a name, or None."""
+        answer = self._notes.get(job_state_keys.patch(name))
+        return None if answer is None else bool(answer)
+
+    def note_patch(self, name: str, *, applies: bool) -> bool:
+        """Record the answer of `patched`, unless another thread has. Return the recorded one."""
+        answer = self._notes.setdefault(job_state_keys.patch(name), int(applies))
+        self.has_unsaved_notes = True
+        return bool(answer)
 
 
 def _keys_with_prefix(records: dict[str, int], prefix: str) -> list[str]:
@@ -429,16 +470,3 @@ def _split_notes(stored: dict[str, int]) -> tuple[dict[str, int], dict[str, int]
     # The suspension that a warning is about has ended.
     warnings = {key: 0 for key in stored if key.startswith(job_state_keys.WARNING_PREFIX)}
     return attempts, notes | warnings
-
-
-def related_errors(error: BaseException, *, context: bool = False) -> Iterator[BaseException]:
-    """Yield an exception, its causes and its members, and with `context` those being handled."""
-    seen: set[int] = set()
-    remaining: list[BaseException | None] = [error]
-    while remaining:
-        each = remaining.pop()
-        if each is not None and type(each) is not OmittedError and id(each) not in seen:
-            seen.add(id(each))
-            yield each
-            remaining += (each.__cause__, each.__context__ if context else None)
-            remaining += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

@@ -12,9 +12,11 @@ from embedq.storage.read.workflows import WaitRecord
 
 #: A job fails at this many names in a row for one gather with the same calls.
 _NAMES_FOR_SAME_CALLS: Final = 3
+_RENAME_HINT: Final = "rename the step, then redrive the job with --accept-changes"
 _OTHER_CALLS_HINT: Final = (
     "compute the arguments in embedq.step, and build the calls from its result; to repair "
-    "this job, restore its calls or rename the step, which runs all of them, and redrive it"
+    "this job, restore its calls and redrive it, or rename the step, which runs all of them, and "
+    "redrive it with --accept-changes"
 )
 
 
@@ -34,7 +36,7 @@ def mismatch(
         is_same_kind = (wait.kind, wait.signals is None) == (request.kind, request.signals is None)
         return UsageError(
             f"step {request.name!r} is {now}, but it was {before} in an earlier run of this job",
-            hint=_OTHER_CALLS_HINT if is_same_kind else "rename the step, then redrive the job",
+            hint=_OTHER_CALLS_HINT if is_same_kind else _RENAME_HINT,
         )
     if wait.digest != request.digest and differs(wait.digest):
         return UsageError(
@@ -47,7 +49,7 @@ def mismatch(
         return UsageError(
             f"the signal {wait.signal!r} was the first to arrive in first({request.name!r}) in an "
             "earlier run of this job, but is no longer among its signals",
-            hint="restore the signal or rename the step, then redrive the job",
+            hint=f"restore the signal and redrive the job, or {_RENAME_HINT}",
         )
     return None
 
@@ -71,7 +73,7 @@ def changing_name(
         f"{earlier[1].name!r} in the previous runs of this job, so each resumption enqueues its "
         "children again",
         hint="use the same name in every run, or compute the name in embedq.step; then "
-        "redrive the job",
+        "redrive the job with --accept-changes",
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from typing import Literal
 
@@ -17,13 +16,11 @@ from embedq.jobs.attempt import (
     store_supervised_progress,
     write_fenced,
 )
-from embedq.jobs.workflows.concurrency import error_identity
+from embedq.jobs.workflows.failures import among, nearest, requested
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.replay import save_suspension
 from embedq.jobs.workflows.waits import Continuation, JobSuspended, Waits
 from embedq.workers.outcomes import PermanentFailure, reported_error
-
-_log = logging.getLogger("embedq.jobs")
 
 
 def is_ending(waits: Waits, error: BaseException) -> bool:
@@ -44,48 +41,57 @@ def fail(waits: Waits, error: Exception) -> None:
         Reject: A retry would raise the same exception, or exceed the attempts of the job.
     """
     waits.has_failed, journal = True, waits.loaded
-    if journal is not None:
-        _fail_with_journal(waits, journal, error)
+    if journal is not None and _fail_with_journal(waits, journal, error):
+        return
     if waits.is_permanent(error) and not isinstance(error, Reject):
         raise _permanent(error)
 
 
-def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> None:
-    delivery, causes, repetitions = waits.delivery, journal.causes(error), 0
-    diverged = next((each for each in causes if journal.has_diverged(each, waits.used)), None)
+def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> bool:
+    """Store the cause. Return whether `error` asks to repeat a step."""
     with suppress(EmbedqError):  # the attempt must fail with its own exception
-        journal.forget_caught()
         journal.save_observations()
-        if journal.failures:
-            repetitions = journal.save_cause([] if diverged else causes, error)
+    delivery, causes = waits.delivery, journal.causes(error)
+    asked = journal.reopenable(requested(journal.failures, error))
+    others = [each for each in causes if each not in asked]
+    diverged = next((each for each in others if journal.has_diverged(each, waits.used)), None)
+    open_causes = [each for each in causes if each.kind == "caught" and not each.is_handled]
+    repeated = [*journal.reopenable(open_causes), *asked]
+    retried = [] if diverged else [each for each in repeated if each.unsaved is None]
+    with suppress(EmbedqError):
+        if journal.has_stored_failures:
+            journal.save_cause([] if diverged else causes, retried, error)
     if diverged is not None:
         raise PermanentFailure(
             f"the job did not handle the stored error of step {diverged.name!r} as it had in "
             "an earlier run; correct the except block and redrive the job, or run the step again "
             f"with --reopen {diverged.name!r}"
         ) from error
-    repeated = {each.name for each, outer in journal.unsaved if not outer} - journal.results.keys()
-    for failed, other in [item for item in journal.compensations.items() if item[0] in repeated][
-        :1
-    ]:
-        _log.warning(
-            "job %s ran step %r while it handled the error of step %r, and then failed; a retry "
-            "or redrive runs %r again, but does not undo or repeat %r; if that is a compensation "
-            "or a fallback, call %r with step.using(retry=...), which makes its failure final, "
-            "and end a compensation with `raise Reject(...) from None`; put a timeout inside the "
-            "step instead of around it",
-            *(waits.job_id, other, failed, failed, other, failed),
-        )
     if isinstance(error, Reject):
-        return
-    raised = [each for each in causes if error_identity(each.error) == error_identity(error)]
-    if not all(journal.is_retried(each, error) for each in raised):
+        return False
+    for each in nearest(journal.failures, error):
+        if each.is_handled and each not in asked:
+            raise _final_error(each.name, error)
+    if any(each.kind != "caught" for each in among(others, [error])):
         raise _permanent(error)
     # The attempts start again after each new wait, which must not allow an endless loop.
-    if delivery.attempt < delivery.lease.max_attempts <= repetitions:
-        raise PermanentFailure(
-            f"step {causes[0].name!r} has failed in {repetitions} attempts, which is max_attempts"
-        ) from error
+    for each in retried:
+        repetitions = journal.reopened.get(each.name, 0) + 1
+        if delivery.attempt < delivery.lease.max_attempts <= repetitions:
+            raise PermanentFailure(
+                f"step {each.name!r} has failed in {repetitions} attempts, which is max_attempts"
+            ) from error
+    return bool(asked)
+
+
+def _final_error(name: str, error: BaseException) -> PermanentFailure:
+    failure = PermanentFailure(
+        f"the failure of step {name!r} is final, because the job has started another step or wait "
+        f"after it; to run it again, redrive the job with --reopen {name!r}, or have the job "
+        f"raise Retry while it handles the error, or Retry(reopen=[{name!r}]) later"
+    )
+    failure.__cause__ = reported_error(error)
+    return failure
 
 
 def _permanent(error: BaseException) -> PermanentFailure:
@@ -114,7 +120,7 @@ def end_delivery(waits: Waits) -> None:
         waits.has_failed = True
         with suppress(EmbedqError):
             waits.journal.save_observations()
-            waits.journal.save_cause([], ending)
+            waits.journal.save_cause([], [], ending)
         if isinstance(ending, Reject):
             raise ending
         raise _permanent(ending) from ending

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import logging
 import random
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,6 +29,7 @@ from embedq.jobs.encoding.values import ValueCodec, step_codec
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from embedq.jobs.workflows.concurrency import RunningStep, finish_steps
+from embedq.jobs.workflows.starts import Start
 from embedq.jobs.workflows.waits import JobSuspended, Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError, StepErrorState
@@ -63,7 +63,7 @@ def replay_step(waits: Waits, name: str, function: Callable[..., object]) -> obj
     journal = waits.loaded
     if journal is None or waits.ending is not None or waits.running or type(name) is not str:
         return MISSING
-    if journal.is_concurrent:
+    if not journal.is_plain:
         return MISSING
     data, delivery = journal.results.get(name), waits.delivery
     if not data or name in waits.used or name in journal.errors:
@@ -109,8 +109,6 @@ class StepCall:
         self._is_in_history = False
         #: The monotonic time at which the latest call of the function began.
         self._started = 0.0
-        #: How many unsaved errors the journal had at that time.
-        self._earlier_errors = 0
 
     def run(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Return the result of the step."""
@@ -130,6 +128,8 @@ class StepCall:
         return value
 
     def _outcome(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        if (start := self._announce()).needs_check:
+            start.check()
         while isinstance(value := self._find(), StoredError):
             if not value.is_cancelled_call:  # otherwise an earlier version of the job was async
                 raise self._replayed(value)
@@ -167,8 +167,14 @@ class StepCall:
             self._waits.check_active()
         reserve_name(self._waits.used, self._name)
 
+    def _announce(self) -> Start:
+        check_running(self._delivery)
+        return Start(self._waits, self._name, [each.name for each in self._running.outer])
+
     def _abort(self, caller: object) -> None:
         """End a step that raises. An outer step in the thread or task `caller` may catch it."""
+        if self._waits.loaded is not None:
+            self._waits.loaded.left.add(self._name)
         self._waits.used.discard(self._name)
         self._end_section()
         if self._delivery.cancelled.requested:
@@ -187,8 +193,6 @@ class StepCall:
         journal, admin = self._waits.journal, delivery.backend.admin
         journal.action_count += 1
         journal.wait_count += self._policy is not None or name in journal.reopened
-        if (handled := sys.exception()) is not None:
-            journal.note_compensation(name, handled)
         stored = errors.popleft() if (errors := journal.errors.get(name)) else None
         if stored is not None and stored.state != "retrying":
             return StoredError(stored, self._decode_error(stored))
@@ -200,7 +204,6 @@ class StepCall:
             except InvalidPayload as error:
                 self._waits.refuse(error)
             return self._decode(data)
-        journal.note_new_call(name)
         self._retrying = stored
         if stored is not None and stored.due > journal.now_ms():
             self._due = stored.due
@@ -231,9 +234,8 @@ class StepCall:
             self._waits.refuse(
                 InvalidPayload(
                     f"the stored error of step {self._name!r} is damaged",
-                    hint="run `embedq check`; to repeat only this step, rename the step and "
-                    "redrive the job; use the new name only if current_job().id is this job's id, "
-                    "or other unfinished jobs repeat the step too",
+                    hint="run `embedq check`; to repeat only this step, redrive the job with "
+                    f"--reopen {self._name!r}",
                 )
             )
 
@@ -252,10 +254,9 @@ class StepCall:
             return self._cancellation()
         with suppress(Exception):  # its class may forbid new attributes
             error.add_note(f"step {self._name!r} raised this error in an earlier run")
-        kind: Any = entry.state
-        journal.note_failure(error, kind, self._name, entry.number, is_replayed=True)
+        journal.note_stored_error(error, entry, self._running, is_replayed=True)
         assert isinstance(error, Exception)  # noqa: S101
-        return self._waits.permanent(error) if kind == "final" else error
+        return self._waits.permanent(error) if entry.state == "final" else error
 
     # Cancellation with cleanup
 
@@ -303,7 +304,7 @@ class StepCall:
         if waits.has_history is not False:
             waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
             self._is_in_history = waits.has_history
-        self._started, self._earlier_errors = backend.monotonic(), len(waits.journal.unsaved)
+        self._started = backend.monotonic()
 
     def _error_number(self) -> int:
         earlier = self._retrying
@@ -340,7 +341,7 @@ class StepCall:
         if error is not None and entry.state != "interrupted":
             self._end_history(error)
             entry = replace(entry, error=encode_error(error))
-        journal.save_errors([entry])
+        journal.save_errors([replace(entry, parent=self._running.parent)])
         journal.note_entries(self._retrying is None)
         if error is not None and entry.state != "interrupted":
             self._retrying = entry
@@ -364,7 +365,9 @@ class StepCall:
         if entry.state == "caught":
             journal.note_step_error(error, entry.number, self._running, entry.turn)
         elif entry.state == "final":
-            journal.note_failure(waits.permanent(error), "final", self._name, entry.number)
+            journal.note_stored_error(
+                waits.permanent(error), entry, self._running, is_replayed=False
+            )
         elif entry.state == "retrying":
             self._due = entry.due
             if not isinstance(error, Retry):
@@ -418,7 +421,7 @@ class StepCall:
         if turn is not None:  # the job can cancel the call before its turn, and repeat it
             journal.results[self._name] = data
         journal.discard_nested_errors(self._running)
-        journal.note_result(self._name, self._earlier_errors)
+        journal.note_entries()
         return self._decode(data, codec)  # every attempt must see the same value
 
     def _store(self, result: bytes, turn: int | None) -> None:
@@ -428,12 +431,15 @@ class StepCall:
         """
         delivery, backend = self._delivery, self._delivery.backend
         run_ms = to_ms(backend.monotonic() - self._started)
+        record, save = self._waits.journal.code, backend.admin.job_save_step
+        parent, code = self._running.parent, record.unsaved()
         try:
-            write_fenced(delivery, backend.admin.job_save_step, self._name, result, run_ms, turn)
+            write_fenced(delivery, save, self._name, result, run_ms, turn, parent, code)
         except StaleLease:
             if self._waits.has_failed or delivery.cancelled.requested == "timeout":
                 continuations = self._waits.journal.state.continuations
                 late = (delivery.seq, delivery.attempt, self._name, result, continuations, turn)
-                call_store(delivery, backend.admin.job_save_late_step, *late)
+                call_store(delivery, backend.admin.job_save_late_step, *late, parent, code)
             raise
+        record.note_saved(code)
         check_timeout(delivery)

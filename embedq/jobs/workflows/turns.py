@@ -191,6 +191,11 @@ class Turns:
         return bool(self._replay or self._unreached or awaits_resumption)
 
     @property
+    def has_stored_outcomes(self) -> bool:
+        """Whether an earlier run has received outcomes that this one has not."""
+        return bool(self._replay)
+
+    @property
     def is_blocked(self) -> bool:
         """Whether the replay cannot continue until a task reaches a stored entry."""
         if self._replay:

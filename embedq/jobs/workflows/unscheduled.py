@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.jobs.workflows.concurrency import RunningStep, call_in_thread, finish_steps
+from embedq.jobs.workflows.starts import Start
 from embedq.jobs.workflows.turns import Key
 from embedq.jobs.workflows.waits import JobSuspended, Waits
 from embedq.storage.read.workflows import WaitRecord
@@ -37,6 +38,10 @@ class Unscheduled:
     async def call(self, function: Callable[[], T]) -> T:
         """Call a function in a thread."""
         return await call_in_thread(function)
+
+    async def check_start(self, start: Start) -> None:
+        """Call `Start.check`, while the other tasks continue their replay."""
+        await self.call(partial(start.check, can_wait=len(asyncio.all_tasks()) > 1))
 
     def is_ordered(self, _step: RunningStep) -> bool:
         """Return False, because no outcome takes a turn."""

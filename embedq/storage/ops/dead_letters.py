@@ -350,6 +350,8 @@ class Redrive(Op, msgspec.Struct):
     reopen: tuple[str, ...] = ()
     #: The names of finished steps that each job repeats.
     repeat: tuple[str, ...] = ()
+    #: Whether each job continues although its code has changed.
+    accepts_changes: bool = False
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.skipped, self.excluded = [], [], {}
@@ -414,7 +416,9 @@ class Redrive(Op, msgspec.Struct):
         if record_redrive(tx.connection, letter.seq, seq, self.put_at, resume=resume):
             move_failures(tx, letter, seq)
             redrive_parents(tx.connection, letter.seq, seq, by_operator=self.by_operator)
-            redrive_journal(tx.connection, letter, seq, self.reopen)
+            redrive_journal(
+                tx.connection, letter, seq, self.reopen, accepts_changes=self.accepts_changes
+            )
             repeat_steps(tx.connection, seq, self.repeat)
 
 

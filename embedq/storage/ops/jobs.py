@@ -27,6 +27,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.debounce import unlink_older_calls
 from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_failed_calls
 from embedq.storage.ops.job_logs import SaveLogs
+from embedq.storage.ops.journal import SaveCode
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP, NEWER
@@ -183,13 +184,14 @@ class SaveStep(Op, msgspec.Struct):
     result: bytes
     duration: int | None = None
     turn: int | None = None
+    parent: str | None = None
 
     def execute(self, tx: Transaction) -> None:
         result = (crc32(self.result), self.result)
         tx.execute(
-            "INSERT INTO job_step(seq,name,finished,crc,result,duration,turn) "
-            "VALUES (?,?,?,?,?,?,?) ON CONFLICT DO NOTHING",
-            (self.seq, self.name, self.finished, *result, self.duration, self.turn),
+            "INSERT INTO job_step(seq,name,finished,crc,result,duration,turn,parent) "
+            "VALUES (?,?,?,?,?,?,?,?) ON CONFLICT DO NOTHING",
+            (self.seq, self.name, self.finished, *result, self.duration, self.turn, self.parent),
         )
         EndStep(self.seq, self.name, self.finished, failed=False).execute(tx)
 
@@ -200,6 +202,7 @@ class SaveLateStep(Op, msgspec.Struct):
     step: SaveStep
     attempt: int
     continuations: int
+    code: journal.StoredCode | None = None
 
     def execute(self, tx: Transaction) -> None:
         step = self.step
@@ -207,6 +210,8 @@ class SaveLateStep(Op, msgspec.Struct):
             return
         if job_queries.last_failed_attempt(tx.connection, step.seq) == self.attempt:
             step.execute(tx)
+            if self.code is not None:
+                SaveCode(step.seq, self.code).execute(tx)
             tx.execute(
                 "UPDATE step_run SET ended=? "
                 "WHERE seq=? AND name=? AND attempt=? AND ended IS NULL",

@@ -10,15 +10,22 @@ from embedq.storage import descendants
 from embedq.storage.dialect import among_selected, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import journal, workflows
-from embedq.storage.read.journal import Cause, StepError, Turn
+from embedq.storage.read.journal import HANDLED, Cause, StepError, StoredCode, Turn
 from embedq.storage.workflow_tracker import set_state
 
 _SAVE_STEP_ERROR = replace(
     "job_step_error",
     "seq,name,number",
-    "seq,name,number,state,result,attempts,first_failed,due,turn,crc",
+    "seq,name,number,state,result,attempts,first_failed,due,turn,parent,crc",
     omitted="id",
 )
+#: The count of a discarded error is how often its step has failed an attempt of the job.
+_DISCARD_ERROR = """
+UPDATE job_step_error SET state='discarded',attempts=CASE WHEN state<>'final' THEN attempts ELSE
+  (SELECT 1+coalesce(max(e.attempts),0) FROM job_step_error e
+  WHERE e.seq=:seq AND e.name=:name AND e.state='discarded') END
+WHERE seq=:seq AND name=:name AND number=:number AND state IN ('caught','handled','final')
+"""
 
 
 class SaveStepErrors(Op, msgspec.Struct):
@@ -34,9 +41,42 @@ class SaveStepErrors(Op, msgspec.Struct):
         for each in self.errors:
             retries = (each.attempts, each.first_failed, each.due)
             values = (each.name, each.number, each.state, each.error, *retries, each.turn)
-            tx.execute(_SAVE_STEP_ERROR, (self.seq, *values, crc32(each.error)))
+            tx.execute(_SAVE_STEP_ERROR, (self.seq, *values, each.parent, crc32(each.error)))
             if each.state == "interrupted":
                 tx.workflows.start_cleanup(self.seq)
+
+
+class HandleStepErrors(Op, msgspec.Struct):
+    """Record that a job has continued after some stored errors, given by name and number."""
+
+    seq: int
+    errors: list[tuple[str, int]]
+
+    def execute(self, tx: Transaction) -> None:
+        for name, number in self.errors:
+            for change, state in (("state='handled'", "caught"), (f"due={HANDLED}", "final")):
+                tx.execute(
+                    f"UPDATE job_step_error SET {change} "
+                    "WHERE seq=? AND name=? AND number=? AND state=?",
+                    (self.seq, name, number, state),
+                )
+
+
+class SaveCode(Op, msgspec.Struct):
+    """Add digests to those of a job's code, or with `replaces` store only these."""
+
+    seq: int
+    code: StoredCode
+    replaces: bool = False
+
+    def execute(self, tx: Transaction) -> None:
+        code = self.code
+        if not self.replaces:
+            stored = journal.get_state(tx.connection, self.seq).code
+            if stored.python == code.python:
+                functions = [*dict.fromkeys(stored.functions + code.functions)]
+                code = msgspec.structs.replace(stored, functions=functions)
+        set_state(tx.connection, self.seq, "code", msgspec.json.encode(code))
 
 
 class SaveObservations(Op, msgspec.Struct):
@@ -65,11 +105,7 @@ class SaveCause(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         for name, number in self.cause.retried:
-            tx.execute(
-                "UPDATE job_step_error SET state='discarded' "
-                "WHERE seq=? AND name=? AND number=? AND state='caught'",
-                (self.seq, name, number),
-            )
+            tx.execute(_DISCARD_ERROR, {"seq": self.seq, "name": name, "number": number})
             # The latest error has the count. Number 0 holds the turn of a repeated step.
             tx.execute(
                 "DELETE FROM job_step_error "
@@ -128,6 +164,7 @@ class Continue(Op, msgspec.Struct):
             set_state(db, seq, "continuations", state.continuations + 1)
             if state.attempts:
                 set_state(db, seq, "attempts", None)
+            set_state(db, seq, "code", None)
         tx.workflows.resume(seq, restart=True)
 
     def _replace_call(self, tx: Transaction) -> None:

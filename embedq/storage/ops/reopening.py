@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+import msgspec
+
 from embedq.storage.database import Connection
 from embedq.storage.dialect import EMPTY_BLOB, lookup
 from embedq.storage.ops.workflows import NO_OUTCOME
 from embedq.storage.read import jobs as job_queries, journal, reopening
 from embedq.storage.rows import DeadRow
+from embedq.storage.workflow_tracker import set_state
 
 _REPEAT: Final = (
     "UPDATE job_wait SET state='repeat',deadline=NULL,winner=NULL,end_order=NULL,abandoned=0,"
@@ -69,10 +72,13 @@ def repeat_steps(db: Connection, seq: int, names: Collection[str]) -> None:
             db.execute(f"DELETE FROM job_step {_NAMED}", values)
 
 
-def redrive_journal(db: Connection, letter: DeadRow, seq: int, names: Collection[str]) -> None:
+def redrive_journal(
+    db: Connection, letter: DeadRow, seq: int, names: Collection[str], *, accepts_changes: bool
+) -> None:
     """Update the journal of a dead letter that is now the message `seq`.
 
     The failed waits and steps among `names` are reopened in addition to the cause of the failure.
+    With `accepts_changes`, the journal no longer has the digests of the code that wrote it.
     """
     if not journal.has_entries(db, seq):
         return
@@ -83,6 +89,12 @@ def redrive_journal(db: Connection, letter: DeadRow, seq: int, names: Collection
         steps = steps + [step for step in failures.steps if step[0] in names]
     for each in waits:
         db.execute(_REPEAT if each.kind == "gather" else _DELETE, (each.id,))
+    code = journal.get_state(db, seq).code
+    if accepts_changes:
+        code = journal.StoredCode(is_accepted=True)
+    deleted = [each.name for each in waits if each.kind != "gather"]
+    code = msgspec.structs.replace(code, reopened=[*dict.fromkeys(code.reopened + deleted)])
+    set_state(db, seq, "code", msgspec.json.encode(code))
     for step in steps:
         db.execute(
             "UPDATE job_step_error SET state='discarded' WHERE seq=? AND name=? AND number=?",

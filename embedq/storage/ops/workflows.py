@@ -17,6 +17,7 @@ from embedq.storage import statements as sql
 from embedq.storage.dialect import EMPTY_BLOB, ENUMERATED, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.deliveries import postpone
+from embedq.storage.ops.journal import SaveCode
 from embedq.storage.ops.messages import PutRows
 from embedq.storage.read import (
     jobs as job_queries,
@@ -40,16 +41,15 @@ _SAVE_SIGNAL = replace("job_signal", "seq,name", "seq,name,sent,crc,result", omi
 
 
 class MarkHandled(Op, msgspec.Struct):
-    """Record that a job continues after the failures that it has received."""
+    """Record that a job continues after the failed waits that it has received."""
 
     seq: int
 
     def execute(self, tx: Transaction) -> None:
-        for update in (
-            f"job_wait SET end_order=:handled WHERE {reopening.UNHANDLED_WAITS}",
-            f"job_step_error SET due=:handled WHERE {reopening.UNHANDLED_ERRORS}",
-        ):
-            tx.execute(f"UPDATE {update}", {"seq": self.seq, "handled": reopening.HANDLED})
+        tx.execute(
+            f"UPDATE job_wait SET end_order=:handled WHERE {reopening.UNHANDLED_WAITS}",
+            {"seq": self.seq, "handled": journal.HANDLED},
+        )
 
 
 class OpenWait(Op, msgspec.Struct):
@@ -71,6 +71,8 @@ class OpenWait(Op, msgspec.Struct):
     signals: str | None = None
     turn: int | None = None
     is_interrupted: bool = False
+    parent: str | None = None
+    code: journal.StoredCode | None = None
     id: int = 0
     is_new: bool = False
 
@@ -80,14 +82,17 @@ class OpenWait(Op, msgspec.Struct):
             tx.execute("UPDATE queue SET is_job=TRUE WHERE id=? AND NOT is_job", (queue,))
         stored = tx.execute(
             "INSERT INTO job_wait"
-            "(seq,name,kind,state,started,deadline,total,digest,position,signals,turn,steps) "
+            "(seq,name,kind,state,started,deadline,total,digest,position,signals,turn,parent,"
+            "steps) "
             "VALUES (:seq,:name,:kind,'open',:now,:deadline,:total,:digest,:position,:signals,"
-            ":turn,(SELECT count(*) FROM job_step WHERE seq=:seq)) "
+            ":turn,:parent,(SELECT count(*) FROM job_step WHERE seq=:seq)) "
             "ON CONFLICT(seq,name) DO UPDATE SET state='open',finished=NULL,steps=excluded.steps,"
             "deadline=coalesce(job_wait.deadline,excluded.deadline),signals=excluded.signals "
             "WHERE job_wait.state IN ('repeat','cancelled')",
-            msgspec.structs.asdict(self),
+            msgspec.structs.asdict(self) | {"code": None},
         )
+        if self.code is not None:
+            SaveCode(self.seq, self.code).execute(tx)
         self.is_new = stored.rowcount > 0
         query = "SELECT id,turn,abandoned FROM job_wait WHERE seq=? AND name=?"
         self.id, turn, is_abandoned = tx.execute(query, (self.seq, self.name)).fetchone()

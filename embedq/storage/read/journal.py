@@ -21,9 +21,12 @@ if TYPE_CHECKING:
 else:
     job_state_keys = lazy_module("embedq.storage.job_state_keys", globals())
 
-#: A "caught" error was followed by a wait, and is "discarded" if it then fails an attempt. The
-#: other states belong to steps with a retry policy.
-StepErrorState = Literal["caught", "discarded", "retrying", "final", "interrupted"]
+#: A "caught" error was followed by a sleep or by another task's wait. It is "handled" once the
+#: code that received it has started another step or wait, and "discarded" when it is reopened.
+#: The other states belong to steps with a retry policy.
+StepErrorState = Literal["caught", "handled", "discarded", "retrying", "final", "interrupted"]
+#: Marks a handled failure, in a column that it no longer needs, such as `due` of a "final" error.
+HANDLED: Final = -1
 #: "continuation" means that `continue_as` raises the cancellation instead of a wait.
 CleanupState = Literal["requested", "raised", "continuation", "finished"]
 
@@ -61,12 +64,39 @@ class StepError(msgspec.Struct, frozen=True):
     due: int = 0
     turn: int | None = None
     is_omitted: bool = False
+    #: The step that contains it. A loaded journal omits it.
+    parent: str | None = None
+
+    @property
+    def is_handled(self) -> bool:
+        """Whether the code that received the error has started another step or wait."""
+        return self.state == "handled" or (self.state == "final" and self.due == HANDLED)
+
+
+class CodeDigest(msgspec.Struct, frozen=True, array_like=True):
+    """A function that has called a step or wait. If it `is_named`, its module leads to it."""
+
+    module: str
+    name: str
+    digest: str
+    is_named: bool
+
+
+class StoredCode(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The code that has written a journal, as compiled by the version `python`."""
+
+    python: str = ""
+    functions: list[CodeDigest] = []
+    #: Whether a redrive has removed the digests, to accept a change of the code.
+    is_accepted: bool = False
+    #: The waits whose rows a redrive has deleted since.
+    reopened: list[str] = []
 
 
 class Cause(msgspec.Struct, frozen=True):
     """The waits and the step errors, by name and number, that made an attempt fail.
 
-    A redrive reopens all of them, and a retry only the steps in `retried`.
+    A retry reopens the steps in `retried`, and a redrive the waits and the unhandled steps.
     """
 
     attempt: int
@@ -87,6 +117,7 @@ class WorkflowState(msgspec.Struct, frozen=True):
     #: The values of `current_job().attempt` that the job has read, by the preceding wait.
     #: The other records have the keys of `job_state_keys`.
     attempts: dict[str, int] = {}
+    code: StoredCode = StoredCode()
 
     @property
     def warnings(self) -> dict[str, bool]:
@@ -126,6 +157,8 @@ class StoredJournal(msgspec.Struct, frozen=True):
     child_results: dict[int, list[bytes]] = {}
     interrupted: str | None = None
     order: StoredOrder = StoredOrder()
+    #: Whether any step or wait is stored, even an unfinished one.
+    has_entries: bool = False
 
 
 class _DisplayedError(msgspec.Struct):
@@ -137,17 +170,19 @@ class _DisplayedError(msgspec.Struct):
 
 def get_state(db: Connection, seq: int) -> WorkflowState:
     """Return the state of a job, which has default values if none is stored."""
-    query = "SELECT origin,continuations,cleanup,cause,attempts FROM job_state WHERE seq=?"
+    query = "SELECT origin,continuations,cleanup,cause,attempts,code FROM job_state WHERE seq=?"
     row = db.execute(query, (seq,)).fetchone()
     if row is None:
         return WorkflowState()
-    origin, continuations, cleanup, data, read = row
-    cause, attempts = None, {}
+    origin, continuations, cleanup, data, read, digests = row
+    cause, attempts, code = None, {}, StoredCode()
+    with suppress(ValueError):
+        code = msgspec.json.decode(digests, type=StoredCode) if digests else code
     with suppress(ValueError):
         cause = msgspec.json.decode(data, type=Cause) if data else None
     with suppress(ValueError):
         attempts = msgspec.json.decode(read, type=dict[str, int]) if read else {}
-    return WorkflowState(origin, continuations, cleanup, cause, attempts)
+    return WorkflowState(origin, continuations, cleanup, cause, attempts, code)
 
 
 def has_start_marker(db: Connection, seq: int) -> bool:
@@ -175,7 +210,7 @@ def load(db: Connection, seq: int, now: int, *, with_order: bool = False) -> Sto
     interrupted = db.execute(query, (seq,)).fetchone()[0] if state.cleanup else None
     entries = (*_steps(db, seq), _errors(db, seq), _names(sleeps), *_waits(db, seq))
     order = _order(db, seq) if with_order else StoredOrder()
-    return StoredJournal(now, state, *entries, interrupted, order)
+    return StoredJournal(now, state, *entries, interrupted, order, has_entries=True)
 
 
 def step_error(db: Connection, seq: int, name: str, number: int) -> bytes:

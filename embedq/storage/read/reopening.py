@@ -1,7 +1,7 @@
 """Decide which entries of a failed job's journal a redrive reopens.
 
 A failure is *handled* once the job has received it and started a step or a wait other than a
-sleep. The host marks it with `HANDLED`, in a column that a received failure no longer needs.
+sleep. The host marks that of a wait, and the job's run that of a step.
 """
 
 from __future__ import annotations
@@ -16,16 +16,20 @@ from embedq.message import AttemptRecord
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID, among, exists
 from embedq.storage.read import jobs as job_queries, journal, queries, workflows
+from embedq.storage.read.journal import HANDLED
 from embedq.storage.read.workflows import WaitRecord, WaitState
 from embedq.storage.rows import DeadRow
 
-HANDLED: Final = -1
-#: The failures that a job has received and not handled. A wait with turn 0 was not received.
+#: The failed waits that a job has received and not handled. A wait with turn 0 was not received.
 UNHANDLED_WAITS: Final = (
     "seq=:seq AND (state='timeout' OR (state='done' AND succeeded<total)) "
     f"AND coalesce(turn,1)<>0 AND coalesce(end_order,0)<>{HANDLED}"
 )
-UNHANDLED_ERRORS: Final = f"seq=:seq AND state='final' AND coalesce(turn,1)<>0 AND due<>{HANDLED}"
+#: The errors of steps that a redrive reopens if they have failed the job.
+_UNHANDLED_ERRORS: Final = (
+    "SELECT name,number FROM job_step_error "
+    f"WHERE seq=? AND (state='discarded' OR (state='final' AND due<>{HANDLED}))"
+)
 
 #: The state of a wait that raises each error.
 _STATE_BY_ERROR: Final[dict[str, WaitState]] = {
@@ -57,11 +61,8 @@ class Reopenable(msgspec.Struct, frozen=True):
 
 
 def has_unhandled(db: Connection, seq: int) -> bool:
-    """Return whether the start of a step would handle a failure."""
-    query = (
-        f"SELECT 1 FROM job_wait WHERE {UNHANDLED_WAITS} "
-        f"UNION ALL SELECT 1 FROM job_step_error WHERE {UNHANDLED_ERRORS} LIMIT 1"
-    )
+    """Return whether the start of a step would handle a failed wait."""
+    query = f"SELECT 1 FROM job_wait WHERE {UNHANDLED_WAITS} LIMIT 1"
     return db.execute(query, {"seq": seq}).fetchone() is not None
 
 
@@ -75,8 +76,11 @@ def failures(db: Connection, seq: int) -> Reopened:
     """Return the failed waits and steps that an operator can reopen."""
     if _is_in_cleanup(db, seq):
         return Reopened([], [])
-    query = "SELECT name,number FROM job_step_error WHERE seq=? AND state IN ('caught','final')"
-    steps = db.execute(f"{query} ORDER BY name,number", (seq,)).fetchall()
+    steps = db.execute(
+        "SELECT name,number FROM job_step_error "
+        "WHERE seq=? AND state IN ('caught','handled','final') ORDER BY name,number",
+        (seq,),
+    ).fetchall()
     return Reopened(workflows.failed_waits(db, seq), steps)
 
 
@@ -135,11 +139,9 @@ def _causes(db: Connection, seq: int, letter: DeadRow) -> Reopened:
     attempt, cause = _last_attempt(letter), journal.get_state(db, seq).cause
     if attempt is not None and cause is not None and cause.attempt == attempt.attempt:
         waits = [wait for name in cause.waits if (wait := workflows.get_wait(db, seq, name))]
-        steps = cause.steps
+        unhandled = db.execute(_UNHANDLED_ERRORS, (seq,)).fetchall()
+        steps = [step for step in cause.steps if step in unhandled]
         if not cause.is_raised:  # an earlier run may have got further than the last one
-            query = f"SELECT name,number FROM job_step_error WHERE seq=? AND due={HANDLED}"
-            handled = db.execute(query, (seq,)).fetchall()
-            steps = [step for step in steps if step not in handled]
             waits = [wait for wait in waits if not _is_handled(db, wait)]
     else:
         waits, steps = _unrecorded_cause(db, seq, letter), []

@@ -30,6 +30,12 @@ class Outcome:
     error: BaseException | None = None
     #: Whether the job has since started a step, a gather or a `wait_for`, in any attempt.
     is_handled: bool = False
+    #: Whether that has followed the error of a step in the same attempt, under another name.
+    is_final: bool = False
+
+    @property
+    def is_step(self):
+        return self.kind in {"step", "retried step"}
 
 
 @dataclass
@@ -67,7 +73,7 @@ class Journal:
 
     def mark_handled(self):
         for each in self.outcomes:
-            each.is_handled = each.kind != "step"
+            each.is_handled = not each.is_step
 
 
 class Attempt:
@@ -92,8 +98,16 @@ class Attempt:
         """Start a call, and return its outcome in an earlier attempt or None."""
         if self.stopped:
             raise Stopped
+        if name.startswith(("step", "gather", "signal")):
+            self.make_errors_final(name)
         outcomes = self.journal.named(name)[self.call_counts[name] :]
         return outcomes[0] if outcomes else None
+
+    def make_errors_final(self, started):
+        for _, each in self.raised:
+            each.is_final |= each.is_step and each.name != started
+        self.journal.outcomes += [each for each in self.errors_since_wait if each.is_final]
+        self.errors_since_wait = [each for each in self.errors_since_wait if not each.is_final]
 
     def deliver(self, outcome):
         self.call_counts[outcome.name] += 1
@@ -236,12 +250,12 @@ class Attempt:
     def outcome_of(self, error):
         return next((outcome for raised, outcome in self.raised if raised is error), None)
 
-    def raised_outcomes(self, error):
+    def raised_outcomes(self, error, *, context=False):
         """Return the outcomes that `error` is, was raised from, or contains."""
         if outcome := self.outcome_of(error):
             return [outcome]
-        parts = [error.__cause__, *getattr(error, "exceptions", ())]
-        return [each for part in parts if part for each in self.raised_outcomes(part)]
+        parts = [error.__cause__, context and error.__context__, *getattr(error, "exceptions", ())]
+        return [x for part in parts if part for x in self.raised_outcomes(part, context=context)]
 
     def is_cancellation(self, error):
         if isinstance(error, BaseExceptionGroup):
@@ -258,17 +272,22 @@ class Attempt:
                 return True
         return False
 
-    def is_repeated(self, cause, error):
-        """Return whether the retry after `error` repeats a step whose error is stored."""
-        return cause.kind == "step" and (cause is self.latest or isinstance(error, Retry))
+    def requested(self, error):
+        """Return the failed steps that the job's own `Retry` asks to run again."""
+        if not isinstance(error, Retry) or self.outcome_of(error):
+            return []
+        outcomes = self.raised_outcomes(error, context=True)
+        return [x for x in outcomes if x.is_step and x not in self.before_cancellation]
 
     def causes(self, error):
         """Return the outcomes that a redrive reopens after the function has raised `error`."""
         if outcomes := self.raised_outcomes(error):
             outcomes = [each for each in outcomes if each not in self.before_cancellation]
-            return [each for each in outcomes if each.kind != "cancellation"]
+            return [each for each in outcomes if each.kind != "cancellation" and not each.is_final]
         latest = self.latest
-        if latest is None or latest.is_handled or latest.kind in {"signal", "cancellation"}:
+        if latest is None or latest.is_handled or latest.is_final:
+            return []
+        if latest.kind in {"signal", "cancellation"}:
             return []
         if latest.kind == "gather" and any(isinstance(x, Exception) for x in latest.value or ()):
             return [latest]

@@ -38,12 +38,6 @@ class Fault(NamedTuple):
         monkeypatch.setattr(self.owner, self.attribute, function)
 
 
-def also_store_errors(fail, waits, error):
-    if waits.loaded is not None:
-        waits.journal.save_caught_errors()
-    fail(waits, error)
-
-
 def retry_every_error(fail, waits, error):
     with suppress(Reject):
         fail(waits, error)
@@ -73,13 +67,10 @@ def keep_signals(delete_journal, op, tx):
 
 FAULTS = {
     "caught errors are not stored": Fault(7, Journal, "save_caught_errors"),
-    "a retry replays the errors since the last wait": Fault(
-        18, run_end, "fail", also_store_errors
+    "a retry replays the error that failed the attempt": Fault(
+        7, Journal, "save_cause", lambda save, journal, causes, _, e: save(journal, causes, [], e)
     ),
-    "a retry replays the error that failed the attempt": Fault(7, Journal, "is_retried"),
-    "a retry repeats a step after its compensation": Fault(
-        47, Journal, "is_retried", lambda _, journal, failure, error: failure.kind == "caught"
-    ),
+    "a retry repeats a step after its compensation": Fault(47, Journal, "note_handled"),
     "a redrive reopens nothing": Fault(3, Journal, "causes", lambda *_: []),
     "a redrive reopens every timeout": Fault(24, Journal, "causes", also_reopen("signal")),
     "a redrive reopens every gather": Fault(

@@ -122,9 +122,12 @@ class Job:
         self.failures += 1
         self.crashes += crashed
         self.causes = [] if crashed else self.attempt.causes(error)
-        self.journal.discard([x for x in self.causes if self.attempt.is_repeated(x, error)])
+        requested = self.attempt.requested(error)
+        self.journal.discard([x for x in self.causes if x.kind == "step"] + requested)
         is_final = isinstance(error, Reject) or outcome in self.journal.outcomes
         is_final = is_final or self.attempt.has_final_member(error)
+        raised = self.attempt.raised_outcomes(error)
+        is_final = is_final or any(x.is_final and x not in requested for x in raised)
         if is_final or self.failures == policy.max_attempts or self.crashes == MAX_CRASHES:
             self.status = Status("failed")
         elif not crashed:

@@ -1,0 +1,92 @@
+"""Digests of loaded functions. They ignore file names, line numbers and docstrings."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import pairwise
+from types import CodeType, FunctionType
+from typing import Any, Final
+
+#: Digests are comparable only between interpreters that compile a function in the same way.
+PYTHON: Final = (
+    f"{sys.implementation.cache_tag}{getattr(sys, 'abiflags', '')}-{sys.flags.optimize}"
+)
+
+#: These instructions only mark a line, or extend the argument of the next one.
+_PADDING: Final = frozenset({"NOP", "NOT_TAKEN", "EXTENDED_ARG"})
+_JUMPS: Final = frozenset({*dis.hasjrel, *dis.hasjabs})
+#: The attributes in which decorators, methods, properties and jobs keep their function.
+_WRAPPED: Final = ("__wrapped__", "__func__", "func", "fget", "function")
+_WRAPPERS_MAX: Final = 50
+
+
+@lru_cache(maxsize=4096)
+def digest(code: CodeType) -> str:
+    """Return the digest of a function, including the functions that it defines."""
+    bytecode = dis.Bytecode(code)
+    kept = [each for each in bytecode if each.opname not in _PADDING]
+    offsets = [each.offset for each in kept]
+    parts: list[object] = []
+    for each, following in pairwise([*kept, None]):
+        assert each is not None  # noqa: S101
+        if following is not None and following.argval == "__firstlineno__":  # of a class body
+            continue
+        if each.opcode in _JUMPS:
+            parts.append((each.opname, bisect_left(offsets, each.argval)))
+        elif each.opcode in dis.hasconst:
+            parts.append((each.opname, _constant(code.co_consts[each.arg or 0])))
+        else:
+            parts.append((each.opname, each.argval))
+    for entry in getattr(bytecode, "exception_entries", ()):
+        parts += (bisect_left(offsets, each) for each in (entry.start, entry.end, entry.target))
+    return blake2b(ascii(parts).encode(), digest_size=8).hexdigest()
+
+
+def _constant(value: object) -> object:
+    if isinstance(value, CodeType):
+        return digest(value)
+    if isinstance(value, frozenset):  # its order differs between processes
+        return sorted(ascii(_constant(each)) for each in value)
+    if isinstance(value, tuple):
+        return tuple(map(_constant, value))
+    return hex(value) if type(value) is int else ascii(value)  # decimal digits are limited
+
+
+def wrapped_functions(value: object) -> Iterator[FunctionType]:
+    """Yield a function, or those that a decorator's result wraps, the outermost first."""
+    found = [value]
+    for each in found:
+        if isinstance(each, FunctionType):
+            yield each
+        inner: list[object] = []
+        for name in _WRAPPED:
+            with suppress(Exception):  # a proxy can raise anything
+                inner.append(getattr(each, name, None))
+        for cell in each.__closure__ or () if isinstance(each, FunctionType) else ():
+            with suppress(ValueError):  # it is empty
+                inner += [cell.cell_contents] * (type(cell.cell_contents) is FunctionType)
+        known = set(map(id, (None, *found)))
+        found += [one for one in inner if id(one) not in known][: _WRAPPERS_MAX - len(found)]
+
+
+def loaded_digests(namespace: Mapping[str, Any], qualname: str) -> set[str]:
+    """Return the digests of the functions that a module defines with a qualified name."""
+    outermost, *path = qualname.partition(".<locals>")[0].split(".")
+    value = namespace.get(outermost)
+    for name in path:
+        members = vars(value) if isinstance(value, type) else {}
+        private = f"_{getattr(value, '__name__', '').lstrip('_')}{name}" if members else name
+        value = members.get(name, members.get(private))
+    if value is None:
+        return set()
+    codes = [each.__code__ for each in wrapped_functions(value)]
+    for code in codes:
+        if qualname.startswith(f"{code.co_qualname}."):
+            codes += [each for each in code.co_consts if isinstance(each, CodeType)]
+    return {digest(code) for code in codes if code.co_qualname == qualname}

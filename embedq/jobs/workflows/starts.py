@@ -1,0 +1,87 @@
+"""What a run checks and records when its code starts a step or wait, or calls `patched`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Final
+
+from embedq.errors import UsageError
+from embedq.jobs.workflows.concurrency import enclosing_steps, pauses_until
+from embedq.support.humanize import pluralize
+
+if TYPE_CHECKING:
+    from embedq.jobs.workflows.waits import Waits
+
+#: How long a thread waits for the other threads of its job to replay their finished steps.
+OTHER_THREADS_S: Final = 2.0
+_NAMES_SHOWN: Final = 3
+
+
+def enclosing_names(waits: Waits) -> list[str]:
+    """Return the names of the steps that contain the caller, the outermost first."""
+    return [each.name for each in enclosing_steps(waits.running)]
+
+
+class Start:
+    """A step or wait that the caller starts. The caller's journal must be loaded."""
+
+    def __init__(
+        self, waits: Waits, name: str, enclosing: Collection[str], *, is_sleep: bool = False
+    ) -> None:
+        self._waits, self._name, self._enclosing = waits, name, enclosing
+        journal = waits.journal
+        caller = journal.callers.current()
+        self._is_thread = caller.is_thread
+        if not is_sleep:
+            journal.note_handled(journal.receipts.take(caller, {name, *enclosing}))
+        journal.code.note(caller.frames)
+        #: Whether the caller must call `check`, because other code may have written the journal.
+        self.needs_check = not (journal.code.is_current or journal.has_entry(name))
+
+    def is_allowed(self) -> bool:
+        """Return whether the step or wait cannot be a replacement for a finished one."""
+        journal = self._waits.journal
+        if not journal.code.is_changed or journal.unreached.is_known(self._name):
+            return True
+        return not journal.unreached.finished(self._enclosing)
+
+    def check(self, *, can_wait: bool = False) -> None:
+        """Fail the job unless `is_allowed`. With `can_wait`, other threads get some time first."""
+        journal = self._waits.journal
+        if can_wait or self._is_thread:
+            for seconds in pauses_until(self.is_allowed, OTHER_THREADS_S):
+                time.sleep(seconds)
+        if not self.is_allowed():
+            self._waits.refuse(self._error())
+        if journal.code.is_changed:
+            is_caught_up = not journal.unreached.finished(self._enclosing)
+            is_caught_up = is_caught_up and not journal.unreached.is_known(self._name)
+        else:
+            is_caught_up = not journal.has_got_further(self._enclosing)
+        if is_caught_up:
+            journal.adopt_code()
+
+    def _error(self) -> UsageError:
+        names = self._waits.journal.unreached.finished(self._enclosing)
+        shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
+        if others := len(names[_NAMES_SHOWN:]):
+            shown += f" and {pluralize(others, 'other')}"
+        return UsageError(
+            f"the job's code has changed, and would start the new step or wait {self._name!r} "
+            f"although it has not reached the finished {shown}, so it could repeat an effect",
+            hint="restore the old names or put the change behind embedq.patched(), and redrive "
+            f"the job; to run {self._name!r} anyway, redrive it with --accept-changes",
+        )
+
+
+def patch_applies(waits: Waits, name: str) -> bool:
+    """Return the stored answer of `patched`, or decide it."""
+    journal = waits.journal
+    if (answer := journal.patch(name)) is None:
+        # If the same code had passed this point, it would have stored an answer.
+        is_same_code = journal.code.note(journal.callers.current().frames)
+        is_same_code = is_same_code and not journal.code.has_other_entries
+        is_new = is_same_code or not journal.has_got_further(enclosing_names(waits))
+        answer = journal.note_patch(name, applies=is_new)
+    return answer
