@@ -26,6 +26,7 @@ from embedq.storage.read.job_failures import redacted_names
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord
 from embedq.storage.read.workflows import SignalRecord, WaitRecord
 from embedq.storage.rows import Stored
+from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 #: Replaces application data if the application's redact function is not available.
 UNAVAILABLE: Final = "[hidden: the application's redact function is not available here]"
@@ -158,7 +159,7 @@ class Redactor:
         secrets: list[object] = []
         try:
             shown = self._hide_arguments(msgspec.json.decode(body), secrets)
-            return _encode(shown) if secrets else body
+            return _encode(_without_zones(shown)) if secrets else body
         except (ValueError, RecursionError):
             keys = "|".join(map(re.escape, [*self._names, *(["args"] if self._positions else [])]))
             text = body.decode(errors="surrogateescape")
@@ -175,7 +176,7 @@ class Redactor:
         try:
             original = msgspec.json.decode(body)
             shown = hide._document(self._hide_arguments(original, []))  # noqa: SLF001
-            return body if shown == original else _encode(shown)
+            return body if shown == original else _encode(_without_zones(shown))
         except (ValueError, RecursionError):
             text = self.arguments(body).decode(errors="surrogateescape")
             return self(text).encode(errors="surrogateescape")
@@ -197,7 +198,7 @@ class Redactor:
             failures=[replace(each, error=hide.error(each.error)) for each in record.failures],
             progress=progress and replace(progress, message=hide.text(progress.message)),
             steps=[(hide.text(name), at) for name, at in record.steps],
-            result=record.result and hide._json(record.result),  # noqa: SLF001
+            result=record.result and hide._result(record.result),  # noqa: SLF001
             waits=[hide._wait(each) for each in record.waits],  # noqa: SLF001
             winners={
                 at: hide.text(key) if isinstance(key, str) else key
@@ -272,6 +273,10 @@ class Redactor:
         except ValueError:
             return None
         return msgspec.msgpack.encode(self.headers(headers))
+
+    def _result(self, data: bytes) -> bytes:
+        """Redact a result. Its trailer is removed, because it can describe hidden values."""
+        return unstored("") if is_unstored(data) else self._json(plain_json(data))
 
     def _json(self, data: bytes) -> bytes:
         redacted = self.body(data)
@@ -380,6 +385,13 @@ def _omit_credentials(data: bytes | None) -> bytes | None:
         if data and b"zbus" in data:
             return msgspec.msgpack.encode(without_credentials(decode_headers(data)))
     return data
+
+
+def _without_zones(value: Any) -> object:  # noqa: ANN401
+    """Remove the field of a call that has the time zones of its arguments, which can be hidden."""
+    if not _is_call(value):
+        return value
+    return {key: each for key, each in value.items() if key != "zones"}
 
 
 def _is_call(value: object) -> bool:

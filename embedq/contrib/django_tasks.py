@@ -26,14 +26,14 @@ from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.at_most_once import record_start
 from embedq.jobs.context import current_job, delivery_token
-from embedq.jobs.encoding.values import UNTYPED
+from embedq.jobs.encoding.results import Unstorable
 from embedq.jobs.job import AnyJob, positional_names
 from embedq.jobs.status import to_datetime
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
 from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
-from embedq.workers.outcomes import PermanentFailure
+from embedq.support.stored_result import UNSTORED_MESSAGE
 from embedq.workers.signature import inspect_signature
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (
@@ -164,14 +164,11 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
             _signals.task_started.send(type(self), task_result=result)
             context = [_base.TaskContext(task_result=result)] if task.takes_context else []
             try:
-                value = _base.normalize_json(task.call(*context, *args, **kwargs))
+                value = task.call(*context, *args, **kwargs)
                 if (reason := delivery_token().seen) == "drain":
                     return None  # the task runs again, so it has not finished
                 if reason == "timeout":
                     raise TimeoutError("the task has stopped at its timeout")  # noqa: TRY301
-                stored = to_json(value, is_result=True)
-                if _jobs[task.module_path, task.queue_name].store_result:
-                    _check_size(stored)
             except BaseException as error:
                 if _is_interruption(error):
                     raise
@@ -181,6 +178,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
                 with _without_django_sentry_event():
                     self._finish(result, "FAILED", None)
                 raise
+            value, stored = _stored_value(value)
             self._finish(result, "SUCCESSFUL", value)
             return stored
 
@@ -215,7 +213,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         broker = get_broker()
         now = (broker.holder.outboxes or broker.backend).now_ms()
         job = self._job(task, {_ENQUEUED_HEADER: str(now)})
-        result = _base.TaskResult(
+        result = _TaskResult(
             task=task,
             id=job.enqueue(*args, **kwargs).id,
             status=_base.TaskResultStatus.READY,
@@ -248,7 +246,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         run_after = status.headers.get(_RUN_AFTER_HEADER)
         enqueued = status.headers.get(_ENQUEUED_HEADER)
         enqueued_at = status.enqueued_at if enqueued is None else to_datetime(int(enqueued))
-        result = _base.TaskResult(
+        is_unstored = status.state == "succeeded" and status.error is not None
+        result = _TaskResult(
             task=_tasks[status.name].using(
                 priority=int(status.headers.get(_PRIORITY_HEADER, 0)),
                 queue_name=status.queue,
@@ -264,10 +263,11 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
             args=from_json(status.args),
             kwargs={key: from_json(each) for key, each in status.kwargs.items()},
             backend=self.alias,
-            errors=[] if status.error is None else [_task_error(status.error)],
+            errors=[] if status.error is None or is_unstored else [_task_error(status.error)],
             worker_ids=["embedq"] * status.attempts,  # Django counts these as the attempts
         )
-        object.__setattr__(result, "_return_value", from_json(status.result))
+        value = Unstorable(UNSTORED_MESSAGE) if is_unstored else from_json(status.result)
+        object.__setattr__(result, "_return_value", value)
         return result
 
 
@@ -280,12 +280,28 @@ def _apply_at_most_once(*, is_declared: bool) -> None:
         record_start(delivery)
 
 
-def _check_size(value: object) -> None:
-    """Fail the task before `task_finished` reports a result that cannot be stored."""
+def _stored_value(value: object) -> tuple[object, object]:
+    """Return a task's return value as Django normalizes it, and in the form that is stored."""
     try:
-        UNTYPED.encode_result(value, "the return value")
-    except InvalidPayload as error:
-        raise PermanentFailure("the task ran, but its result cannot be stored") from error
+        value = _base.normalize_json(value)
+        return value, to_json(value, is_result=True)
+    except Exception as error:  # noqa: BLE001  # the task has had its effects, so it has succeeded
+        refused = Unstorable(f"Django refused it with {type(error).__qualname__}: {error}")
+        return refused, refused
+
+
+class _TaskResult(_base.TaskResult):  # type: ignore[misc,name-defined]
+    """A `TaskResult` whose return value raises if it could not be stored."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> object:
+        value = super().return_value
+        if isinstance(value, Unstorable):
+            hint = "return a JSON value of up to 1 MiB, such as an id or the location of a file"
+            raise InvalidPayload(f"task {self.id} has no return value: {value.reason}", hint=hint)
+        return value
 
 
 def _is_interruption(error: BaseException) -> bool:

@@ -149,13 +149,14 @@ class JobHandle(Serializable, Generic[R]):
             timeout: How long to wait. None waits indefinitely; 0 does not wait.
 
         Returns:
-            The return value, decoded by the job's return annotation. It is a plain JSON value if
-                this process has not declared the job.
+            The return value. The application's own classes need the job's return annotation, so
+                they are in their JSON form if this process has not declared the job.
 
         Raises:
             JobFailed: The job has no attempts left. The error includes the worker's traceback.
             JobCancelled: The job was cancelled.
-            InvalidPayload: The job has succeeded, but its result does not match the annotation.
+            InvalidPayload: The job has succeeded, but its result could not be stored or does not
+                match the annotation.
             TimeoutError: The job has not finished. It is not cancelled.
             UsageError: The call would block the event loop that runs the job.
         """

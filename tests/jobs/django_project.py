@@ -58,6 +58,10 @@ def too_large():
     return "x" * (2 << 20)
 
 @task
+def not_json():
+    return object()
+
+@task
 def exit_in_first_attempt():
     if current_job().attempt == 1:
         os._exit(1)

@@ -1,4 +1,4 @@
-"""A result that comes back as another kind of value is logged once, with a remedy that works."""
+"""A record that a result has without an annotation is logged once, with a remedy that works."""
 
 import collections
 import datetime as dt
@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 from embedq import RetryPolicy, astep, current_job, step
-from embedq.jobs.encoding import values
+from embedq.jobs.encoding import lost_classes
 from tests.processes import TIMEOUT_S
 
 
@@ -40,10 +40,6 @@ class Reply(pydantic.BaseModel):
     text: str
 
 
-class Color(enum.Enum):
-    RED = "red"
-
-
 class Size(enum.StrEnum):
     SMALL = "small"
 
@@ -53,7 +49,7 @@ class Stream: ...
 
 @pytest.fixture(autouse=True)
 def no_earlier_warnings():
-    values._warned.clear()
+    lost_classes._warned.clear()
 
 
 def returning(value, annotation=Any):
@@ -77,12 +73,8 @@ def suggested(message, **modules):
         (Reply(text="a"), Reply | Stream, "Reply is stored as a dict"),
         ([Point(1), Point(2)], list, "Point is stored as a dict"),
         ([Careless(1)], Any, "Careless is stored as a dict"),
-        ({"a": [date.min]}, dict[str, Any], "date is stored as a string"),
-        ({1: "a"}, Any, "int is stored as a string"),
-        (Pair(1, 2), Any, "Pair is stored as a list"),
-        ({1, 2}, Any, "set is stored as a list"),
-        (Color.RED, Any, "Color is stored as a string"),
-        (b"a", Any, "bytes is stored as a string"),
+        ({7: (Point(1),)}, dict, "Point is stored as a dict"),
+        (Pair(1, 2), Any, "Pair is stored as a tuple"),
     ],
 )
 def test_suggested_annotation_restores_the_value(caplog, value, annotation, change):
@@ -93,7 +85,9 @@ def test_suggested_annotation_restores_the_value(caplog, value, annotation, chan
     assert step("load", returning(value, suggested(message))) == value
 
 
-@pytest.mark.parametrize("value", [{"a": "b", "day": date.min}, [Point(1), Point("1")]])
+@pytest.mark.parametrize(
+    "value", [{"a": "b", "at": Point(1), "day": date.min}, [Point(1), Point("1")]]
+)
 def test_no_annotation_is_suggested_unless_it_works(caplog, value):
     step("load", returning(value, type(value)))
     (message,) = caplog.messages
@@ -164,4 +158,4 @@ def test_suggested_annotation_works_with_the_openai_client(broker, caplog):
         assert current_job().attempt == 2
         return reply.choices[0].message.tool_calls[0].function.name, reply.to_dict()
 
-    assert answer.enqueue().result(TIMEOUT_S) == ["f", body]
+    assert answer.enqueue().result(TIMEOUT_S) == ("f", body)

@@ -67,8 +67,9 @@ from django.db.models import IntegerChoices
 from django.tasks import default_task_backend, signals
 from django.template import Context, Engine
 from django.utils import timezone
+from embedq import InvalidPayload
 from embedq.contrib.django import broker
-from shop.tasks import Abort, echo, show, stop, stop_async, too_large
+from shop.tasks import Abort, echo, not_json, show, stop, stop_async, too_large
 
 finished = []
 signals.task_finished.connect(
@@ -84,11 +85,12 @@ later = echo.using(priority=7, queue_name="mail", run_after=timezone.now()).enqu
 for result in (*echoed, keyed, later):
     assert result.task.get_result(result.id) == result, result
 stopped = [stop.enqueue(name) for name in ("exit", "own", "interrupt")]
-stopped += [stop_async.enqueue(), too_large.enqueue()]
+stopped.append(stop_async.enqueue())
+unstored = [too_large.enqueue(), not_json.enqueue()]
 
 broker.run(burst=True)
 
-for result in (*echoed, shown, keyed, *stopped):
+for result in (*echoed, shown, keyed, *stopped, *unstored):
     result.refresh()
 assert [result.return_value for result in echoed] == values
 assert shown.return_value == ascii([({**unusual, "1": "bytes"},), {"__embedq__": [1]}])
@@ -99,6 +101,12 @@ for result in stopped:
     assert (result.status, result.attempts) == ("FAILED", 1), result
     if not default_task_backend.options:
         assert [status for id, status in finished if id == result.id] == ["FAILED"]
+for result in unstored:
+    assert (result.status, result.attempts, result.errors) == ("SUCCESSFUL", 1, []), result
+    try:
+        raise AssertionError(result.return_value)
+    except InvalidPayload as error:
+        assert "could not be stored" in str(error)
 """
 
 SANDBOX = """

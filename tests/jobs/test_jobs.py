@@ -193,16 +193,6 @@ def test_stale_lease_stores_no_result(idle):
     assert handle.status().state == "queued"
 
 
-@pytest.mark.parametrize("value", [object(), "x" * (1 << 20), float("inf")], ids=type)
-def test_unstorable_result_fails_once_and_keeps_the_call(broker, value):
-    handle = broker.job(lambda: value, name="bad").enqueue()
-    with pytest.raises(JobFailed, match="return value"):
-        handle.result(TIMEOUT_S)
-    assert (handle.status().attempts, len(broker.queue("bad").dead)) == (1, 1)
-    ignored = broker.job(lambda: value, name="ignored", store_result=False)
-    assert ignored.enqueue().result(TIMEOUT_S) is None
-
-
 def test_unknown_job_runs_after_it_is_deployed(idle, clock):
     known = idle.job(add, queue="q")
     receipt = idle.queue("q").put(b'{"job": "new", "args": [4]}')
@@ -374,7 +364,7 @@ def greet(name: str = None):  # noqa: RUF013
     ("function", "argument", "result"),
     [
         (echo_party, Company(number=1), Company(number=1)),
-        (summarize, "sales", {"day": "2026-01-02"}),
+        (summarize, "sales", {"day": date(2026, 1, 2)}),
         (greet, None, None),
     ],
 )

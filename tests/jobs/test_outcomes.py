@@ -171,21 +171,6 @@ def test_mismatch_that_converts_without_loss_is_returned(app):
     assert returning(app, date, "2027-01-04").enqueue().result() == date(2027, 1, 4)
 
 
-@pytest.mark.parametrize("value", [object(), "x" * (2 << 20)], ids=["object", "large"])
-def test_result_that_cannot_be_encoded_still_fails_the_job(app, value):
-    with pytest.raises(JobFailed, match="InvalidPayload"):
-        returning(app, int, value).enqueue().result()
-
-
-def test_step_whose_result_does_not_match_still_fails_the_job(app):
-    @app.job
-    def job():
-        embedq.step("charge", charge, "inexact")
-
-    with pytest.raises(JobFailed, match="InvalidPayload"):
-        job.enqueue().result()
-
-
 def test_warning_hides_secrets(embedq_sandbox, caplog):
     app = Broker("app.db", redact=lambda text: text.replace("hunter2", "***"))
     returning(app, Named, {"name": "a", "hunter2": 1}).enqueue()

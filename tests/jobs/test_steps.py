@@ -44,13 +44,13 @@ def test_only_unfinished_steps_run_again(broker, resume_by):
     assert len(broker.jobs.list()) == 1
 
 
-def test_first_attempt_receives_the_stored_form_of_a_result(broker):
+def test_first_attempt_receives_a_result_with_its_type(broker):
     @broker.job
     def job():
         return repr(step("pair", lambda: (1, 2)))
 
     handle = job.enqueue()
-    assert (handle.result(TIMEOUT_S), handle.status().attempts) == ("[1, 2]", 1)
+    assert (handle.result(TIMEOUT_S), handle.status().attempts) == ("(1, 2)", 1)
 
 
 def test_step_with_an_unstorable_result_is_not_retried(broker):
@@ -105,7 +105,7 @@ def test_name_is_reusable_only_after_a_failure(queue):
 def test_steps_run_directly_outside_a_job():
     assert current_job().id is None
     current_job().progress(1)
-    assert [step("a", lambda name: (name,), name=n) for n in (1, 2)] == [[1], [2]]
+    assert [step("a", lambda name: (name,), name=n) for n in (1, 2)] == [(1,), (2,)]
 
 
 @pytest.mark.parametrize("args", [("", int), ("a", 3), ("a", object), ("a", asyncio.sleep, 0)])

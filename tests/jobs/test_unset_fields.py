@@ -28,7 +28,8 @@ import embedq
 from embedq import Broker, RetryPolicy
 from embedq.cli.formatting import body_text
 from embedq.jobs.encoding.codec import CallCodec, parse_call
-from embedq.jobs.encoding.values import RESULT_BYTES_MAX, UNTYPED, ValueCodec
+from embedq.jobs.encoding.results import RESULT_BYTES_MAX, encode_result
+from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.workflows.call_digest import digest_calls
 from embedq.payload import JSON, decode, encode
 from embedq.support.roundtrip import children
@@ -210,7 +211,7 @@ def test_whitespace_of_another_producer_is_no_mark(indent):
 def test_marks_do_not_count_toward_the_size_of_a_result():
     change = Change(name="")
     change.name = "a" * (RESULT_BYTES_MAX - len(change.model_dump_json()))
-    assert len(ValueCodec(Change).encode_result(change, "result")) > RESULT_BYTES_MAX
+    assert len(encode_result(ValueCodec(Change), change, "result")) > RESULT_BYTES_MAX
 
 
 def test_body_keeps_its_fields_through_a_retry_and_a_redrive(location):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import collections
 import decimal
 import enum
-import functools
-import json
 import numbers
 import subprocess
 import sys
@@ -14,14 +12,11 @@ from dataclasses import dataclass
 from datetime import date
 from typing import TYPE_CHECKING
 
-import msgspec
 import numpy as np
 import pytest
-from hypothesis import given, strategies as st
 
 from embedq import InvalidPayload, RetryPolicy, current_job, gather, step
 from embedq.jobs.encoding.codec import parse_call
-from embedq.jobs.encoding.values import result_codec
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 
@@ -95,13 +90,6 @@ def test_local_class_that_the_function_uses_is_resolved():
     assert step("origin", origin) == Point(0)
 
 
-RESULTS = st.recursive(
-    st.binary() | st.text('\t"\\ aQ=') | st.none() | st.integers(),
-    lambda items: st.lists(items) | st.dictionaries(st.text('\t"a'), items),
-    max_leaves=6,
-)
-
-
 def unresolvable(value: Money) -> Money:
     return value
 
@@ -122,7 +110,7 @@ class TestUnusableAnnotation:
             assert current_job().attempt == 2
             return repr(found)
 
-        assert total.enqueue().result(TIMEOUT_S) == repr([value, {"a": [value, 1e30]}])
+        assert total.enqueue().result(TIMEOUT_S) == repr([value, {"a": (value, 1e30)}])
 
     def test_float_of_another_producer_is_a_float(self, broker, function, name):
         def describe(value):
@@ -134,25 +122,12 @@ class TestUnusableAnnotation:
         handle = broker.get_job(broker.queue(job.queue).put(body).id)
         assert handle.result(TIMEOUT_S) == "[0.0001, {'a': 2000.0}]"
 
-    @pytest.mark.slow
-    @given(RESULTS)
-    def test_bytes_and_text_of_a_result_keep_their_types(self, function, name, value):
-        for codec in (result_codec(function), result_codec(function, is_job=True)):
-            data = codec.encode_result(value, name)
-            assert codec.decode(data, name) == value
-            assert json.loads(data) == msgspec.to_builtins(value)
-
-    def test_step_result_that_becomes_a_string_is_logged(self, function, name, caplog):
-        assert step("day", functools.partial(function), [date.min]) == ["0001-01-01"]
-        assert "date is stored as a string" in caplog.text
-        assert name in caplog.text
-
     def test_argument_that_would_change_is_refused(self, idle, function, name):
         with pytest.raises(InvalidPayload, match=name):
             idle.job(function).enqueue(PRICE)
 
     def test_json_values_are_accepted(self, broker, function, name):
-        assert step(name, function, (1, "a")) == [1, "a"]
+        assert step(name, function, [1, "a"]) == [1, "a"]
         assert broker.job(function).enqueue({"a": ["b"]}).result(TIMEOUT_S) == {"a": ["b"]}
 
 

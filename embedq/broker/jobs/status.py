@@ -17,6 +17,7 @@ from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.storage.rows import REDRIVEN_FROM
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
+from embedq.support.stored_result import UNSTORED_MESSAGE, is_unstored, plain_json
 
 if TYPE_CHECKING:
     from embedq.broker import crash_reports
@@ -110,6 +111,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         steps: The `name` and `finished_at` of each finished step, and the `winner` of a `first`.
         result: The return value of a successful job, as a JSON value.
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
+            It is then None unless the result could not be stored.
         reason: Why a failed job was dead-lettered.
         duration_s: How long the last attempt of a finished job ran. None if the job was cancelled
             while it waited, or if its process died at an unknown time.
@@ -214,8 +216,8 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
             StepStatus(name, to_datetime(at), record.winners.get(index))
             for index, (name, at) in enumerate(record.steps)
         ],
-        result=msgspec.json.decode(record.result or b"null"),
-        error=record.errors[-1] if record.errors else None,
+        result=msgspec.json.decode(plain_json(record.result or b"null")),
+        error=latest_error(record),
         reason=record.reason.removesuffix(": "),
         duration_s=_duration_s(record),
         failures=[
@@ -230,6 +232,13 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         children=None if record.children is None else ChildCounts(*record.children),
         signals=[_signal_status(each) for each in record.signals],
     )
+
+
+def latest_error(record: JobRecord) -> ErrorInfo | None:
+    """Return the `error` of a job's status."""
+    if is_unstored(record.result):
+        return ErrorInfo("InvalidPayload", UNSTORED_MESSAGE)
+    return record.errors[-1] if record.errors else None
 
 
 def _signal_status(signal: SignalRecord) -> SignalStatus:

@@ -47,6 +47,7 @@ from embedq.support.humanize import elapsed
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.printable import escape_controls, log_text
 from embedq.support.pydantic_dump import without_marks
+from embedq.support.stored_result import is_unstored, plain_json
 
 if TYPE_CHECKING:
     from embedq.jobs.inspection import explanation as explanations, timeline as timelines
@@ -309,7 +310,10 @@ def _result(record: JobRecord) -> str:
         return "expired"
     if record.result is None:
         return "damaged; run `embedq check`"
-    return without_marks(record.result).decode().replace("\t", "")  # see `jobs.marked_json`
+    if is_unstored(record.result):
+        return "could not be stored"
+    json_text = without_marks(plain_json(record.result)).decode()
+    return json_text.replace("\t", "")  # see `jobs.encoding.marked_json`
 
 
 def _wait(wait: WaitStatus) -> str:

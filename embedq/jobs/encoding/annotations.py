@@ -54,7 +54,7 @@ def resolve(
                 found[error.name] = _find(error.name, function, namespace)
             except (Exception, SystemExit):  # noqa: BLE001 - an import can raise anything
                 return None
-        except (AttributeError, TypeError, SyntaxError):
+        except Exception:  # noqa: BLE001 - an annotation is application code
             return None
 
 

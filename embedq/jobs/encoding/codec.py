@@ -14,13 +14,8 @@ import msgspec
 
 from embedq.broker.jobs.calls import JOB_TIMEOUT
 from embedq.errors import InvalidPayload
-from embedq.jobs.encoding.values import (
-    UNTYPED,
-    DeferredCodec,
-    ValueCodec,
-    annotation_codec,
-    result_codec,
-)
+from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, with_zones
+from embedq.jobs.encoding.values import annotation_codec, result_codec
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.jobs.status import JobStatus
 from embedq.payload import earlier_json
@@ -40,6 +35,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         typed: The positions and keywords, or True for all, that are also decoded by an annotation
             that only type checkers see. Other arguments with such an annotation are plain JSON.
         handles_failure: The only argument is the `JobStatus` for a failure handler.
+        zones: The position or keyword of each argument that has time zones, and their type tree.
         call_timeout: The seconds, or null, that replace the job's timeout.
     """
 
@@ -51,6 +47,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     offset: int = 0
     typed: list[int | str] | bool = False
     handles_failure: bool = False
+    zones: list[tuple[int | str, Any]] = []
     call_timeout: msgspec.Raw = JOB_TIMEOUT
 
 
@@ -255,21 +252,25 @@ class CallCodec:
     def _call(self, offset: int, args: Sequence[object], kwargs: Mapping[str, object]) -> Call:
         codecs = self._plan(offset, len(args), *kwargs).codecs
         typed: list[int | str] = []
+        zones: list[tuple[int | str, Any]] = []
 
         def raw(key: int | str, value: object) -> msgspec.Raw:
             codec, what = codecs[key]
-            if not isinstance(codec, DeferredCodec):
-                return msgspec.Raw(codec.encode(value, what))
-            data, is_typed = codec.encode_argument(value, what)
-            if is_typed:
-                typed.append(key)
+            if isinstance(codec, DeferredCodec):
+                data, is_typed = codec.encode_argument(value, what)
+                if is_typed:
+                    typed.append(key)
+                    codec = codec.resolved
+            else:
+                data = codec.encode(value, what)
+            if (tree := codec.zones(value, data, what)) is not None:
+                zones.append((key, tree))
             return msgspec.Raw(data)
 
         positional = [raw(index, value) for index, value in enumerate(args)]
         named = {key: raw(key, value) for key, value in kwargs.items()}
-        return Call(
-            self._name, positional, named, self.instance, self.imported_as, offset, typed or False
-        )
+        identity = (self.instance, self.imported_as)
+        return Call(self._name, positional, named, *identity, offset, typed or False, zones=zones)
 
     def earlier_body(self, call: Call) -> bytes:
         """Return a call as in stored data of 0.3.0 and 0.4.0. Only pydantic models differ."""
@@ -299,6 +300,7 @@ class CallCodec:
             except msgspec.DecodeError:
                 pass  # reported below, with the name of the argument
         typed = codecs if call.typed is True else call.typed or ()
+        zones = dict(call.zones)
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         items: list[tuple[int | str, msgspec.Raw]] = [*enumerate(call.args), *call.kwargs.items()]
@@ -306,8 +308,11 @@ class CallCodec:
             codec, what = codecs[key]
             if type(codec) is DeferredCodec and key not in typed:
                 codec = UNTYPED
+            value = codec.decode(data, what)
+            if key in zones:
+                value = with_zones(value, zones[key], what)
             if isinstance(key, str):
-                kwargs[key] = codec.decode(data, what)
+                kwargs[key] = value
             else:
-                args.append(codec.decode(data, what))
+                args.append(value)
         return args, kwargs

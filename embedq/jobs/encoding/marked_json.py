@@ -1,7 +1,8 @@
-"""Keep `bytes` and `Decimal` values in a result whose annotation cannot restore them.
+"""Read the marks in results that 0.10.0 and earlier releases stored.
 
-The marks are valid JSON that msgspec never writes, so any other reader sees the usual JSON form.
-A tab precedes the base64 string of `bytes`, and a `Decimal` is a number with a capital E.
+The marks are valid JSON that msgspec never writes. A tab precedes the base64 string of `bytes`, a
+`Decimal` is a number with a capital E, and a tab follows a result that did not match the
+annotation of its job.
 """
 
 from __future__ import annotations
@@ -13,36 +14,37 @@ from typing import Any, Final
 
 import msgspec
 
+from embedq.payload import encode
 from embedq.support.roundtrip import BINARY_TYPES
 
+MISMATCH_MARK: Final = b"\t"
 _MARKED_BYTES: Final = re.compile(rb'\t"[A-Za-z0-9+/]*={0,2}"')
 _decode_with_decimals = msgspec.json.Decoder(
     float_hook=lambda text: Decimal(text) if "E" in text else float(text)
 ).decode
 
 
-def mark(value: object, *, decimals: bool) -> object:
-    """Mark the binary values in built-in containers, and with `decimals` each finite `Decimal`."""
-    if isinstance(value, BINARY_TYPES):
-        return msgspec.Raw(b"\t" + msgspec.json.encode(bytes(value)))
-    if decimals and isinstance(value, Decimal) and value.is_finite():
-        sign, digits, exponent = value.as_tuple()
-        number = f"{''.join(map(str, digits))}E{exponent}"
-        if sign:
-            number = f"-{number}"
-        return msgspec.Raw(number.encode())
-    if isinstance(value, dict):
-        return {key: mark(item, decimals=decimals) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return [mark(item, decimals=decimals) for item in value]
-    return value
-
-
 def decode(data: bytes | msgspec.Raw, *, decimals: bool) -> Any:  # noqa: ANN401
-    """Decode JSON, and restore the values that `mark` has marked."""
+    """Decode JSON, and restore its marked `bytes`, and with `decimals` each marked `Decimal`."""
     parse = _decode_with_decimals if decimals else msgspec.json.decode
     blanked, count = _MARKED_BYTES.subn(b"null", bytes(data))
     return _restore_bytes(parse(data), parse(blanked)) if count else parse(data)
+
+
+def is_stored_as(value: object, data: bytes) -> bool:
+    """Return whether `value` has the content of `data`, a result that has the mismatch mark."""
+    marked = encode([_mark_bytes(value)])[1][1:-1]
+    return bool(decode(marked, decimals=False) == decode(data, decimals=False))
+
+
+def _mark_bytes(value: object) -> object:
+    if isinstance(value, BINARY_TYPES):
+        return msgspec.Raw(b"\t" + msgspec.json.encode(bytes(value)))
+    if isinstance(value, dict):
+        return {key: _mark_bytes(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(map(_mark_bytes, value))
+    return value
 
 
 def _restore_bytes(value: object, blanked: Any) -> object:  # noqa: ANN401

@@ -1,59 +1,274 @@
-"""The stored result of a job, which need not match the job's return annotation.
+"""Store the result of a job or a step, and read it back with its types.
 
-A tab records such a result. It is JSON whitespace, so any other reader sees the usual value.
+Storing never fails, because the function has already had its effects. The reader of a result that
+cannot be restored gets an error instead. `support.stored_result` defines the stored form.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
 
 from embedq.errors import InvalidPayload
 from embedq.jobs.encoding import marked_json
-from embedq.jobs.encoding.values import UNTYPED, ValueCodec, check_result_size
+from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, is_json
+from embedq.support.lazy_modules import lazy_module
+from embedq.support.pydantic_dump import without_marks
+from embedq.support.stored_result import SEPARATOR, Trailer, join, split, unstored
 
+if TYPE_CHECKING:
+    from embedq.jobs.encoding import lost_classes, restoring, type_tree
+else:
+    lost_classes = lazy_module("embedq.jobs.encoding.lost_classes", globals())
+    restoring = lazy_module("embedq.jobs.encoding.restoring", globals())
+    type_tree = lazy_module("embedq.jobs.encoding.type_tree", globals())
+
+#: The maximum size of the JSON of a result.
+RESULT_BYTES_MAX: Final = 1 << 20
+#: The maximum size of a result with its marks and its trailer.
+_STORED_BYTES_MAX: Final = 8 << 20
 #: The result of a job whose exception a hook has suppressed. It is None for every annotation.
 NO_RESULT: Final = b"\tnull"
-_MISMATCH_MARK: Final = b"\t"
+_MISMATCH: Final = (
+    ", which succeeded but returned a value that does not match its return annotation"
+)
+_CHANGED: Final = "the annotated type would omit, add or change a part of it"
+_UNSTORED_STEP_HINT: Final = (
+    "to continue without the result, annotate the step's function with `-> None` and redrive the "
+    "job; to run the step again, make it return a JSON value such as an id, and rename it"
+)
+_encode = msgspec.json.Encoder().encode
 
 
-def encode_mismatch(value: object, what: str) -> bytes:
-    """Encode a value that does not match the annotation, as if there were none."""
-    with suppress(RecursionError):  # reported by the encoder
-        value = marked_json.mark(value, decimals=False)  # so that bytes are never read as text
-    data = UNTYPED.encode(value, what, exact=False)
-    check_result_size(data, what)
-    return data + _MISMATCH_MARK
+class Unstorable(NamedTuple):
+    """A job returns this in place of a value that it has found to be invalid."""
+
+    reason: str
+
+
+def encode_result(codec: ValueCodec, value: object, what: str, function: object = None) -> bytes:
+    """Return the stored form of the return value of a job, or of a step's `function`."""
+    try:
+        if (cls := type(value)) in codec.scalars and cls is not str:  # a str can be invalid
+            return _encode(value)
+        if isinstance(value, Unstorable):
+            return unstored(value.reason)
+        json, trailer = _encode_value(codec, value, what, function)
+        return _within_limits(json, trailer)
+    except InvalidPayload as error:
+        return unstored(error.message.removeprefix(f"cannot encode {what}: "))
+    except (Exception, SystemExit) as error:  # noqa: BLE001  # serializers are application code
+        return unstored(f"encoding it raised {type(error).__qualname__}")
+
+
+def _within_limits(json: bytes, trailer: Trailer | None) -> bytes:
+    if len(json) > RESULT_BYTES_MAX and len(without_marks(json)) > RESULT_BYTES_MAX:
+        return unstored(f"it is {len(json)} bytes; the limit is {RESULT_BYTES_MAX}")
+    data = json if trailer is None else join(json, trailer)
+    if len(data) > _STORED_BYTES_MAX:
+        return unstored(f"it exceeds {_STORED_BYTES_MAX} bytes together with its types")
+    return data
+
+
+def _encode_value(
+    codec: ValueCodec, value: object, what: str, function: object
+) -> tuple[bytes, Trailer | None]:
+    writer = codec
+    if isinstance(codec, DeferredCodec):
+        writer = UNTYPED if is_json(value) else codec.resolved
+    json = None
+    if writer.is_typed:
+        with suppress(Exception, SystemExit):  # validators are application code
+            return _encode_exactly(writer, value, what)
+    else:
+        with suppress(Exception):  # comparisons are application code
+            json = UNTYPED.encode(value, what, exact=False)
+            if UNTYPED.decode(json, what) == value:
+                return json, None
+    try:
+        tree = type_tree.TypeTree(value)
+    except RecursionError:
+        raise InvalidPayload("the value is nested too deeply or contains itself") from None
+    stored = _encode_loosely(writer, value, tree, what) if writer.is_typed else None
+    json, trailer = stored or (_encode_untyped(value, tree, json, what), Trailer(tree.root))
+    if writer.is_typed and stored is None:
+        trailer.form = "classes" if tree.has_classes else "standard"
+    if writer.is_typed or tree.has_classes or tree.has_named_tuples or tree.has_zones:
+        try:
+            received = _read(codec, json, trailer, what)
+        except InvalidPayload:
+            trailer.unreadable = True
+        else:
+            with suppress(Exception):  # a broken log handler must not discard the result
+                if tree.has_classes or tree.has_named_tuples:
+                    lost_classes.warn_of_lost_class(what, function, value, received)
+    return json, None if trailer == Trailer() else trailer
+
+
+def _encode_exactly(codec: ValueCodec, value: object, what: str) -> tuple[bytes, Trailer | None]:
+    """Encode a value that the annotation restores, apart from its zones. Raises InvalidPayload."""
+    is_equal = False
+    with suppress(Exception):  # the slower check below reports the reason
+        json = UNTYPED.encode(value, what, exact=False)
+        is_equal = bool((received := codec.decode(json, what)) == value)
+    if not is_equal:  # the annotation may still convert it without loss
+        json = codec.encode(value, what)
+        received = codec.decode(json, what)
+    types = codec.zones(value, json, what)
+    if not codec.contents.is_json:  # for a reader that does not have the annotation
+        types = type_tree.TypeTree(_restore(received, types, what), "annotated").root
+    return json, None if types is None else Trailer(types)
+
+
+def _encode_loosely(
+    codec: ValueCodec, value: object, tree: type_tree.TypeTree, what: str
+) -> tuple[bytes, Trailer] | None:
+    """Encode a value that the annotation accepts if the tree restores its `Any` parts."""
+    with suppress(Exception, SystemExit):  # validators are application code
+        json = codec.encode(value, what, exact=False)
+        received = _restore(codec.decode(json, what), tree.root, what)
+        if not tree.loses_zone(received):
+            return json, Trailer(tree.root)
+    return None
+
+
+def _encode_untyped(
+    value: object, tree: type_tree.TypeTree, json: bytes | None, what: str
+) -> bytes:
+    """Encode a value as if there were no annotation. `json` is the usual form, if it is known."""
+    if tree.needs_text_keys:
+        value = type_tree.with_text_keys(value)
+    if json is None or tree.needs_text_keys:
+        json = UNTYPED.encode(value, what, exact=False)
+    msgspec.json.decode(json, type=msgspec.Raw)  # a custom serializer can write anything
+    return json
 
 
 def is_mismatch(data: bytes) -> bool:
-    """Return whether a result did not match the annotation when the job returned it."""
-    return data.endswith(_MISMATCH_MARK)
+    """Return whether a result was already unreadable when its function returned it."""
+    if SEPARATOR not in data:
+        return data.endswith(marked_json.MISMATCH_MARK)
+    trailer = split(data)[1]
+    return trailer is not None and trailer.unreadable
 
 
 def decode_result(codec: ValueCodec, data: bytes, what: str, redact: Callable[[str], str]) -> Any:  # noqa: ANN401
     """Return the result of a job that has succeeded, or raise InvalidPayload.
 
-    `redact` hides secrets in the description of a mismatch, which can quote the value.
+    `redact` hides secrets in the description of a problem, which can quote the value.
     """
     if data == NO_RESULT:
         return None
-    if not is_mismatch(data):
-        return codec.decode(data, what)
-    what += ", which succeeded but returned a value that does not match its return annotation"
     try:
-        value = codec.decode(data, what)
-        if _stored_value(encode_mismatch(value, what)) == _stored_value(data):
-            return value
-        message = (
-            f"cannot decode {what}: the annotated type would omit, add or change a part of it"
-        )
+        return _read(codec, *split(data), what)
     except InvalidPayload as error:
-        message = redact(error.message)
-    hint = "correct the annotation, or read the stored value with handle.status().result"
+        message, hint = redact(error.message), error.hint
     raise InvalidPayload(message, hint=hint)
 
 
-def _stored_value(data: bytes) -> object:
-    return marked_json.decode(data, decimals=False)
+def _read(codec: ValueCodec, json: bytes, trailer: Trailer | None, what: str) -> Any:  # noqa: ANN401
+    if trailer is not None and trailer.error is not None:
+        raise InvalidPayload(
+            f"{what} could not be stored, although its function succeeded: {trailer.error}",
+            hint="return a value that has a JSON form, such as an id or the location of a file",
+        )
+    try:
+        if trailer is None:
+            is_marked = json.endswith(marked_json.MISMATCH_MARK)
+            return _read_marked(codec, json, what) if is_marked else codec.decode(json, what)
+        if trailer.form == "annotation":
+            return _restore(codec.decode(json, what), trailer.types, what)
+        return _read_unannotated(codec, json, trailer, what)
+    except InvalidPayload as error:
+        if trailer is not None or json.endswith(marked_json.MISMATCH_MARK):
+            error.hint = "correct the annotation, or read the JSON with handle.status().result"
+        raise
+    except (Exception, SystemExit) as error:  # validators are application code
+        raise InvalidPayload(f"cannot decode {what}: {error!r}") from error
+
+
+def _restore(value: object, types: object, what: str) -> Any:  # noqa: ANN401
+    try:
+        return value if types is None else restoring.restore(value, types)
+    except ValueError as error:
+        raise InvalidPayload(f"cannot decode {what}: {error}") from None
+
+
+def _read_unannotated(codec: ValueCodec, json: bytes, trailer: Trailer, what: str) -> object:
+    """Read a value whose JSON was written without its annotation, which may have changed since."""
+    if isinstance(codec, DeferredCodec):  # the value need not match it
+        with suppress(InvalidPayload):
+            return _read_unannotated(codec.resolved, json, trailer, what)
+    if not codec.is_typed:
+        return _restore(UNTYPED.decode(json, what), trailer.types, what)
+    what += _MISMATCH
+    if trailer.form == "standard":
+        return _annotated(codec, _restore(UNTYPED.decode(json, what), trailer.types, what), what)
+    value = _restore(codec.decode(json, what), trailer.types, what)
+    tree = type_tree.TypeTree(value)
+    has_same_types = _encode(tree.root) == _encode(trailer.types)
+    if has_same_types and _is_same_json(_encode_untyped(value, tree, None, what), json):
+        return value
+    raise InvalidPayload(f"cannot decode {what}: {_CHANGED}")
+
+
+def _annotated(codec: ValueCodec, value: object, what: str) -> object:
+    """Return a value of standard types as the annotated type, or raise InvalidPayload."""
+    try:
+        return _read(codec, *_encode_exactly(codec, value, what), what)
+    except InvalidPayload as error:
+        message = error.message.replace("cannot encode", "cannot decode", 1)
+    if codec.is_instance(value):
+        return value
+    if stored := _encode_loosely(codec, value, type_tree.TypeTree(value), what):
+        return _read(codec, *stored, what)
+    raise InvalidPayload(message)
+
+
+def _is_same_json(first: bytes, second: bytes) -> bool:
+    """Compare two values, ignoring the order of arrays, because that of a set can vary."""
+
+    def unordered(value: object) -> object:
+        if isinstance(value, dict):
+            return {key: unordered(item) for key, item in value.items()}
+        return sorted(map(unordered, value), key=repr) if isinstance(value, list) else value
+
+    values = [msgspec.json.decode(each) for each in (first, second)]
+    return values[0] == values[1] or unordered(values[0]) == unordered(values[1])
+
+
+def _read_marked(codec: ValueCodec, json: bytes, what: str) -> object:
+    value = codec.decode(json, what + _MISMATCH)
+    if not marked_json.is_stored_as(value, json):
+        raise InvalidPayload(f"cannot decode {what}{_MISMATCH}: {_CHANGED}")
+    return value
+
+
+class StepCodec(ValueCodec):
+    """Stores and reads the results of a step whose return annotation has the given codec."""
+
+    def __init__(self, codec: ValueCodec) -> None:
+        super().__init__()
+        self._codec = codec
+
+    def encode_result(self, value: object, what: str, function: object = None) -> bytes:
+        """Return the stored form of the return value of `function`."""
+        return encode_result(self._codec, value, what, function)
+
+    def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
+        """Return the result in `data`, or raise InvalidPayload."""
+        codec, data = self._codec, bytes(data)
+        json, trailer = split(data) if SEPARATOR in data else (data, None)
+        # This annotation lets a job continue without a result that no annotation can restore.
+        if trailer and trailer.form == "annotation" and codec.annotation is NoneType:
+            return None
+        try:
+            return _read(codec, json, trailer, what)
+        except InvalidPayload as error:
+            if trailer and trailer.error is not None:
+                error.hint = _UNSTORED_STEP_HINT
+            raise

@@ -19,6 +19,7 @@ from embedq.jobs.inspection.parameters import named_arguments
 from embedq.jobs.inspection.timeline import TimelineBuilder, failure_workers
 from embedq.jobs.logs.records import displayed_records
 from embedq.jobs.status import job_status, schedule_status
+from embedq.support.stored_result import is_unstored
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.time_axis import time_axis
 from embedq.web.views.dead_letters import letter_body
@@ -76,9 +77,10 @@ def job_detail(context: Context) -> Response:
     # The explanation names only the open waits that the timeline omits.
     listed = {each.name for each in timeline.entries if each.outcome in {"waiting", "retrying"}}
     unlisted = [wait for wait in shown.waits if wait.name not in listed]
+    unstored = is_unstored(record.result)  # the page has a notice instead of an error
     return context.render(
         "job.html",
-        job=job_status(shown, reader.ids),
+        job=job_status(replace(shown, result=None) if unstored else shown, reader.ids),
         why=explain(replace(shown, waits=unlisted), reader, hide=context.redact.job),
         listed_waits=len(shown.waits) - len(unlisted),
         timeline=timeline,
@@ -91,6 +93,7 @@ def job_detail(context: Context) -> Response:
         failure_workers=failure_workers(record, history),
         arguments={"args": unnamed, "kwargs": named} if unnamed else named,
         has_result=record.result is not None,
+        is_unstored=unstored,
         parent=None if record.parent is None else job_link(context, record.parent),
         letter=letter,
         offers_edit=offers_edit,

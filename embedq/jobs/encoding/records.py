@@ -1,0 +1,38 @@
+"""Read and replace the fields of records: dataclasses, structs, attrs classes and models."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from embedq.support.type_hints import field_names
+
+_field_names: Final = lru_cache(maxsize=512)(field_names)
+
+
+def is_model(value: object) -> bool:
+    """Return whether `value` is an instance of a pydantic model."""
+    return hasattr(type(value), "model_fields")
+
+
+def fields_of(value: Any) -> dict[str, object] | None:  # noqa: ANN401
+    """Return the fields of a record by name, or None for any other value."""
+    cls: Any = type(value)
+    if (names := _field_names(cls)) is None:
+        return None
+    fields = {name: getattr(value, name, None) for name in names}
+    if is_model(value):
+        fields.update(value.model_extra or ())
+    return fields
+
+
+def set_field(record: Any, name: str, value: object) -> None:  # noqa: ANN401
+    """Replace a field without validation, also in a frozen record."""
+    if isinstance(record, msgspec.Struct):
+        msgspec.structs.force_setattr(record, name, value)
+    elif is_model(record) and name in (record.model_extra or ()):
+        record.model_extra[name] = value
+    else:
+        object.__setattr__(record, name, value)
