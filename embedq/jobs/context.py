@@ -133,7 +133,6 @@ class JobContext:
                 self._used,
                 self._redactor,
                 is_async=self.task is not None or getattr(self.job, "is_async", False),
-                is_strict=getattr(self.job, "strict_replay", False),
                 function=getattr(self.job, "function", None),
             )
             self.used_waits = self.used_waits or waits  # type: ignore[redundant-expr]  # threads

@@ -27,6 +27,11 @@ def patch(name: str) -> str:
     return f"{NOTE_PREFIX}patched {name}"
 
 
+def accepted(problem: str) -> str:
+    """Return the key which records that an operator has accepted a problem with the order."""
+    return f"{NOTE_PREFIX}accepted {problem}"
+
+
 def start_marker(seq: int) -> str:
     """Return the key for the id of the run that has started a job with `at_most_once`."""
     return f"{NOTE_PREFIX}started {seq}"

@@ -229,7 +229,7 @@ def test_finally_and_except_base_exception_around_a_wait(app, box, has_tasks, sw
     assert log == ["except", "finally", "finally"]
 
 
-def test_replay_skips_a_stored_step_that_the_code_no_longer_has(app, box, monkeypatch, caplog):
+def test_replay_skips_a_stored_step_that_the_data_no_longer_has(app, box, monkeypatch, caplog):
     monkeypatch.setattr(turns, "UNREACHED_S", 0)
     services = {name: Service() for name in "abc"}
 
@@ -244,7 +244,7 @@ def test_replay_skips_a_stored_step_that_the_code_no_longer_has(app, box, monkey
     del services["b"]
     handle.result()
     assert [each.calls for each in services.values()] == [1, 1]
-    assert sum("has not reached its stored step 'b'" in each for each in caplog.messages) == 1
+    assert not caplog.records
 
 
 def test_job_can_wait_after_a_task_group_has_failed(app, box):

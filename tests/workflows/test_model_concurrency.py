@@ -50,8 +50,7 @@ def test_parents_with_heartbeats_share_one_slot(job_location, storage, tmp_path,
     start = 2 * BATCH * (4 * batch + 2 * ("key" in pool) + storage.is_postgres)
     programs = [each for each in map(generate, range(start, start + 2 * BATCH)) if each.is_ordered]
     assert any(len(each.jobs) > 1 for each in programs)
-    # With `strict_replay`, the timers of the heartbeats would have to keep their order too.
-    check_on_pool(pool, list(map(with_heartbeats, programs)), tmp_path, replay={})
+    check_on_pool(pool, list(map(with_heartbeats, programs)), tmp_path)
 
 
 SUSPEND = """

@@ -12,7 +12,7 @@ import anyio.to_thread
 import pytest
 from asgiref.sync import sync_to_async
 
-from embedq import RetryPolicy, asleep, astep, await_for, current_job, step
+from embedq import JobFailed, RetryPolicy, asleep, astep, await_for, current_job, step
 from embedq.jobs.workflows import task_scheduler, thread_steps, turns
 from embedq.jobs.workflows.journal import Journal
 from tests.processes import TIMEOUT_S
@@ -58,7 +58,7 @@ def test_race_of_steps_in_threads_keeps_its_winner(app, box, in_thread, winner):
                 step(f"fast-{number}", Service(winner == "error"))
         return "fast"
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         tasks = [asyncio.ensure_future(THREADS[in_thread](each)) for each in (slow, fast)]
         seen.append(await next(iter(asyncio.as_completed(tasks))))
@@ -74,7 +74,7 @@ def test_race_of_steps_in_threads_keeps_its_winner(app, box, in_thread, winner):
 def test_replay_of_steps_in_threads_needs_only_one_thread(app, box):
     seen, events = [], [threading.Event() for _ in range(4)]
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         async def branch(number):
             call = partial(current_job().step, f"step-{number}", events[number].wait, TIMEOUT_S)
@@ -94,7 +94,7 @@ def test_replay_of_steps_in_threads_needs_only_one_thread(app, box):
 def test_step_in_a_thread_that_has_timed_out_times_out_again(app, box):
     seen, has_expired = [], threading.Event()
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         try:
             async with asyncio.timeout(0.1):
@@ -152,16 +152,17 @@ def test_step_in_a_thread_that_asyncio_does_not_await(app, box, monkeypatch, has
         return result
 
     handle = job.enqueue()
-    assert handle.result() == 7
-    assert ["'work' has no stored order" in each for each in handle.status().warnings] == [
-        True
-    ] * has_tasks
+    if has_tasks:
+        box.run_until_idle()
+        assert "'work' has no stored order" in handle.status().error.message
+    else:
+        assert handle.result() == 7
 
 
-def test_strict_job_fails_before_it_stores_a_step_without_an_order(app, box):
+def test_job_fails_before_it_stores_a_step_without_an_order(app, box):
     work = Service()
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         await asyncio.gather(anyio.to_thread.run_sync(step, "work", work))
 
@@ -213,7 +214,7 @@ def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(
         "signal": lambda: await_for("quote"),
     }
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         await asleep("start", 1)
         quote = asyncio.create_task(outcomes[outcome]())
@@ -230,12 +231,42 @@ def test_outcome_that_was_late_for_a_timer_is_late_in_a_replay(
     assert seen == [False] * (3 + (outcome == "signal"))
 
 
-@pytest.mark.parametrize("outcome", ["step", "later step", "signal"])
-@pytest.mark.parametrize("then", ["ends", "continues"])
-def test_strict_replay_counts_the_timers_of_a_task_that_nothing_awaits(app, box, outcome, then):
+@pytest.mark.usefixtures("short_waits")
+@pytest.mark.parametrize("beats", [1, 3])
+def test_replay_does_not_repeat_the_timers_of_a_heartbeat(app, box, beats):
     seen = []
 
-    @app.job(strict_replay=True)
+    @app.job
+    async def job():
+        has_beaten = asyncio.Event()
+
+        async def heartbeat():
+            for count in itertools.count(1):
+                await asyncio.sleep(0.05)
+                seen.append(count)
+                if count == beats:
+                    has_beaten.set()
+
+        async def work():
+            await has_beaten.wait()
+            await asyncio.sleep(0.001)
+
+        task = asyncio.create_task(heartbeat())
+        await astep("work", work)
+        task.cancel()
+        await asleep("pause", 1)
+        return current_job().waits.journal.is_concurrent
+
+    assert job.enqueue().result() is False
+    assert len(seen) >= beats
+
+
+@pytest.mark.parametrize("outcome", ["step", "later step", "signal"])
+@pytest.mark.parametrize("then", ["ends", "continues"])
+def test_replay_counts_the_timers_of_a_task_that_nothing_awaits(app, box, outcome, then):
+    seen = []
+
+    @app.job
     async def job():
         is_late = asyncio.Event()
 
@@ -370,8 +401,8 @@ def test_timer_that_waits_too_long_for_the_journal_is_reported(app, box, monkeyp
     seconds = 0.05
     has_expired.clear()
     handle.signal("paid")
-    handle.result()
-    assert "an asyncio timer has expired while the job waited" in handle.status().warnings[0]
+    box.run_until_idle()
+    assert "an asyncio timer has expired while the job waited" in handle.status().error.message
 
 
 async def within(awaitable, seconds):
@@ -386,7 +417,7 @@ def test_wait_that_is_awaited_again_after_a_timeout_times_out_in_a_replay(
 ):
     seen = []
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         try:
             await limit(await_for("paid"), seconds)
@@ -440,25 +471,21 @@ LIMITS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_sleep_that_is_late_only_because_of_a_step_is_reported(app, box, limit, is_strict):
+def test_sleep_that_is_late_only_because_of_a_step_is_reported(app, box, limit):
     async def poll():
         await astep("check", work_for, 0.5)
         await work_for(1.8)
 
-    @app.job(strict_replay=is_strict)
+    @app.job
     async def job():
         with contextlib.suppress(TimeoutError):
             await limit(poll(), 2)
         await astep("notify", int)
-        if not is_strict:  # a strict job does not need a wait, because a retry is a replay too
-            await await_for("paid")
+        await await_for("paid")
 
     handle = job.enqueue()
     box.run_until_idle()
-    status = handle.status()
-    report = status.error.message if is_strict else " ".join(status.warnings)
-    assert "have expired in another order than in a replay" in report
+    assert "have expired in another order than in a replay" in handle.status().error.message
 
 
 @pytest.mark.slow
@@ -483,8 +510,12 @@ def test_reordered_timers_of_a_job_without_waits_are_reported_by_its_retry(
         await astep("notify", notify)
 
     handle = job.enqueue()
-    handle.result()
-    assert ["in another order" in each for each in handle.status().warnings] == [True] * failures
+    if failures:
+        with pytest.raises(JobFailed, match="in another order"):
+            handle.result()
+    else:
+        handle.result()
+    assert notify.calls == 1
 
 
 @pytest.mark.slow
@@ -494,7 +525,7 @@ def test_sleep_that_is_late_in_every_run_is_not_reported(app, box, limit):
         await astep("check", int)
         await work_for(TIMEOUT_S)
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         with contextlib.suppress(TimeoutError):
             await limit(poll(), 0.5)
@@ -511,7 +542,7 @@ def test_tasks_that_pause_equally_between_steps_are_not_reported(app, box):
             await astep(f"{site}-{page}", work_for, site / 500)
             await work_for(0.005)
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         await asyncio.gather(*map(fetch, range(4)))
         await asleep("pause", 1)
@@ -538,11 +569,16 @@ def test_polling_that_has_timed_out_times_out_again(app, box):
         await asleep("pause", 1)
         return outcome
 
-    assert job.enqueue().result() == "timeout"
+    handle = job.enqueue()
+    for accept_changes in (False, True):
+        with pytest.raises(JobFailed, match="--accept-changes"):
+            handle.result()
+        app.jobs.redrive([handle.id], accept_changes=accept_changes)
+    assert handle.result() == "timeout"
 
 
 def test_sleep_that_an_outcome_interrupts_is_not_reported(app, box):
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         await work_for(0.001)
         sleeper = asyncio.create_task(work_for(TIMEOUT_S))
@@ -557,7 +593,7 @@ def test_sleep_that_an_outcome_interrupts_is_not_reported(app, box):
 
 
 def test_replay_continues_when_a_step_starts_after_the_last_timer(app, box):
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         has_started = asyncio.Event()
 
@@ -595,8 +631,8 @@ def test_timers_that_take_too_long_to_repeat_are_reported(app, box, monkeypatch)
     box.run_until_idle()
     monkeypatch.setattr(turns, "UNREACHED_S", 0)
     handle.signal("paid")
-    handle.result()
-    assert "timers that precede 'quote'" in handle.status().warnings[0]
+    box.run_until_idle()
+    assert "timers that precede 'quote'" in handle.status().error.message
 
 
 # Changes of the code
@@ -624,7 +660,7 @@ def test_winner_remains_after_a_deploy_adds_something_before_it(app, box, added)
         await await_for(name)
         return name
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         seen.append(await order_of(quote("air"), quote("sea")))
         for name in ("one", "two", "three"):
@@ -644,7 +680,7 @@ def test_added_step_does_not_delay_the_replay(app, box, monkeypatch):
     monkeypatch.setattr(turns, "UNREACHED_S", 3600)
     added = []
 
-    @app.job(strict_replay=True)
+    @app.job
     async def job():
         await asyncio.gather(astep("a", int), astep("b", int))
         for name in added:
@@ -659,8 +695,8 @@ def test_added_step_does_not_delay_the_replay(app, box, monkeypatch):
     assert {each.name for each in handle.status().steps} == {*"abcd", "go"}
 
 
-def limited_job(app, order, published, **options):
-    @app.job(**options)
+def limited_job(app, order, published, waits=0):
+    @app.job
     async def job():
         semaphore = asyncio.Semaphore(1)
 
@@ -671,28 +707,43 @@ def limited_job(app, order, published, **options):
         first, _ = await order_of(*map(check, order))
         await await_for("go")
         await astep("publish", published.append, first)
+        for number in range(waits):
+            await asleep(f"pause {number}", 60)
 
     return job
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_order_that_cannot_be_followed_is_reported(app, sandbox_storage, box, caplog):
+def test_operator_can_accept_another_order(app, sandbox_storage, box):
     order, published = ["a", "b"], []
     handle = limited_job(app, order, published).enqueue()
     box.run_until_idle()
     order.reverse()
     handle.signal("go")
+    with pytest.raises(JobFailed, match="pass tasks instead of coroutines"):
+        handle.result()
+    app.jobs.redrive([handle.id], accept_changes=True)
     handle.result()
-    (warning,) = handle.status().warnings
-    assert "has not reached its stored step 'a'" in warning
-    assert "pass tasks instead of coroutines" in warning
-    assert (warning in caplog.text, published) == (True, ["b"])
+    assert published == ["b"]
 
 
 @pytest.mark.usefixtures("short_waits")
-def test_strict_replay_makes_a_dead_letter_that_a_redrive_continues(app, box):
+def test_accepted_order_stays_accepted_after_a_wait(app, box):
     order, published = ["a", "b"], []
-    handle = limited_job(app, order, published, strict_replay=True).enqueue()
+    handle = limited_job(app, order, published, waits=2).enqueue()
+    box.run_until_idle()
+    order.reverse()
+    handle.signal("go")
+    box.run_until_idle()
+    assert app.jobs.redrive([handle.id], accept_changes=True)
+    handle.result()
+    assert published == ["b"]
+
+
+@pytest.mark.usefixtures("short_waits")
+def test_lost_order_makes_a_dead_letter_that_a_redrive_continues(app, box):
+    order, published = ["a", "b"], []
+    handle = limited_job(app, order, published).enqueue()
     box.run_until_idle()
     order.reverse()
     handle.signal("go")
@@ -707,11 +758,10 @@ def test_strict_replay_makes_a_dead_letter_that_a_redrive_continues(app, box):
     assert published == ["a"]
 
 
-@pytest.mark.parametrize("is_strict", [True, False])
-def test_job_that_returns_before_its_stored_steps_is_reported(app, box, is_strict):
+def test_job_can_return_before_its_stored_steps(app, box):
     runs = []
 
-    @app.job(strict_replay=is_strict)
+    @app.job
     async def job():
         runs.append(1)
         await asyncio.gather(astep("a", int), astep("b", int))
@@ -721,9 +771,7 @@ def test_job_that_returns_before_its_stored_steps_is_reported(app, box, is_stric
 
     handle = job.enqueue()
     box.advance(2)
-    status = handle.status()
-    assert status.state == ("failed" if is_strict else "succeeded")
-    assert "stored step 'c'" in (status.error.message if is_strict else status.warnings[0])
+    assert (handle.status().state, len(runs)) == ("succeeded", 2)
 
 
 @pytest.mark.usefixtures("short_waits")
@@ -734,7 +782,7 @@ def test_step_that_a_redrive_repeats_keeps_its_turn_while_it_runs(app, box):
         await work_for(delays.pop())
         return "fetch"
 
-    @app.job(strict_replay=True, retry=RetryPolicy(1))
+    @app.job(retry=RetryPolicy(1))
     async def job():
         seen.append(await order_of(astep("fetch", fetch), asleep("pause", 1)))
         if delays:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from asyncio import Future, Task
+from asyncio import AbstractEventLoop, Future, Task
 from collections.abc import Container, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from embedq.jobs.workflows.concurrency import INNERMOST_STEP
 from embedq.support import awaiting
 from embedq.workers.running_job import CURRENT_JOB
+
+_scans: Final[dict[AbstractEventLoop, dict[object, list[Task[Any]]]]] = {}
 
 
 class Busy(NamedTuple):
@@ -50,9 +52,26 @@ class Busy(NamedTuple):
 
 def tasks_of(job: object, main: Task[Any]) -> set[Task[Any]]:
     """Return the unfinished tasks that a job has created outside its steps, and its own."""
-    found = awaiting.tasks_with_contexts(main.get_loop())
-    own = (t for t, c in found if c.get(CURRENT_JOB) is job and c.get(INNERMOST_STEP) is None)
-    return {main, *own}
+    return {main, *_tasks_by_job(main.get_loop()).get(job, ())}
+
+
+def scan_tasks(job: object, loop: AbstractEventLoop) -> list[Task[Any]]:
+    """Like `tasks_of`, for a callback of `call_soon`. The jobs of a loop share one scan.
+
+    The scan has every task that existed when the callback was scheduled.
+    """
+    if (found := _scans.get(loop)) is None:
+        found = _scans[loop] = _tasks_by_job(loop)
+        loop.call_soon(_scans.pop, loop)
+    return found.get(job, [])
+
+
+def _tasks_by_job(loop: AbstractEventLoop) -> dict[object, list[Task[Any]]]:
+    found: dict[object, list[Task[Any]]] = {}
+    for task, context in awaiting.tasks_with_contexts(loop):
+        if (job := context.get(CURRENT_JOB)) is not None and context.get(INNERMOST_STEP) is None:
+            found.setdefault(job, []).append(task)
+    return found
 
 
 def with_awaited(

@@ -220,10 +220,16 @@ class Journal:
         if count > self.timers(key):
             self._note(job_state_keys.timers(*key), count)
 
-    def note_reordered_timers(self, *, is_reported: bool) -> None:
-        """Record whether a later run must report the order of this run's timers."""
-        if self._notes.get(job_state_keys.REORDERED_TIMERS, 0) != (value := int(not is_reported)):
-            self._note(job_state_keys.REORDERED_TIMERS, value)
+    def note_reordered_timers(self) -> None:
+        """Record that no later run can repeat the order of this run's timers."""
+        self._note(job_state_keys.REORDERED_TIMERS, 1)
+
+    def accepts(self, problem: str) -> bool:
+        """Return whether an operator lets this run and later ones deviate from the stored order."""
+        key = job_state_keys.accepted(problem)
+        if self.state.code.is_accepted and key not in self._notes:
+            self._note(key, 1)
+        return key in self._notes
 
     def _note(self, key: str, value: int) -> None:
         self._notes[key], self.has_unsaved_notes = value, True

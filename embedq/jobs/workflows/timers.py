@@ -3,6 +3,9 @@
 Such a timer can choose a branch, so a replay delivers the outcome only after as many have expired.
 The order of two timers is not stored. It is compared with that of a run in which nothing else
 takes time, as in a replay.
+
+A heartbeat is a task that uses no step or wait, that the job does not await, and that sleeps again
+after a sleep. Its timers do not count, because a replay would have to repeat all of them.
 """
 
 from __future__ import annotations
@@ -29,9 +32,9 @@ _INTERVAL_S: Final = 0.005
 
 
 class Timers:
-    """The timers of the tasks that use steps and waits, and of those that they await.
+    """The timers of a job's tasks, except its heartbeats.
 
-    `other_tasks` returns further tasks to watch. It is called after a step or wait has started.
+    `other_tasks` returns all tasks of the job. It is called after a step or wait has started.
     `on_change` receives `is_yield`: whether a task has only yielded, as with `sleep(0)`.
     """
 
@@ -64,8 +67,13 @@ class Timers:
         #: The time in a replay, and the earliest times at which each task's timers expire there.
         self._replay_time = self._loop.time()
         self._replay_dues: dict[Future[Any], list[tuple[Timer, float]]] = {}
-        #: Whether a timer has expired before another one that precedes it in a replay.
-        self.is_reordered = False
+        #: The pairs of tasks whose timers have expired in another order than in a replay.
+        self._reordered: list[tuple[Future[Any], Future[Any]]] = []
+        #: The tasks that may be heartbeats, and the value of `_expired` after their first timer.
+        self._background: WeakKeyDictionary[Future[Any], int] = WeakKeyDictionary()
+        self._heartbeats: WeakSet[Future[Any]] = WeakSet()
+        #: The values of `_expired` after the timers that have turned out to be heartbeats.
+        self._beats: list[int] = []
         self.is_closed = False
 
     def note_start(self, name: str, *, is_wait: bool = False) -> None:
@@ -82,7 +90,23 @@ class Timers:
 
     def expired_during(self, name: str) -> int:
         """Return how many timers have expired since a step or wait started."""
-        return self._expired - self._at_start.get(name, self._expired)
+        start = self._at_start.get(name, self._expired)
+        return self._expired - start - sum(beat > start for beat in self._beats)
+
+    def take_reordering(self) -> bool:
+        """Return whether a timer has overtaken another one since the last call."""
+        pairs, self._reordered = self._reordered, []
+        return any(self._heartbeats.isdisjoint(each) for each in pairs)
+
+    def is_background(self, task: Future[Any]) -> bool:
+        """Return whether a task has used no step or wait, and the job does not await it."""
+        return task in self._background or task in self._heartbeats
+
+    def note_user(self, task: Future[Any]) -> None:
+        """Record that a task starts a step or wait."""
+        self._background.pop(task, None)
+        self._heartbeats.discard(task)
+        self.note_running(task)
 
     def next_time(self) -> float | None:
         """Return the loop's time at which the next timer expires, or None."""
@@ -96,6 +120,8 @@ class Timers:
             return
         if self._is_new_expiry(timer):
             self._expired += 1
+            if task in self._background:
+                self._background[task] = self._expired
             self._compare_order(task, timer)
             if isinstance(timer, Timeout):  # it can outlast several awaits
                 self._counted.add(timer)
@@ -125,11 +151,12 @@ class Timers:
         if isinstance(expired, Timeout):  # it may have started before any step
             at = due(expired)
         self._replay_time = max(self._replay_time, at)
-        self.is_reordered = self.is_reordered or any(
-            other_at < at and due(other) > due(expired)
-            for pending in self._replay_dues.values()
+        self._reordered += [
+            (task, owner)
+            for owner, pending in self._replay_dues.items()
             for other, other_at in pending
-        )
+            if other_at < at and due(other) > due(expired)
+        ]
 
     def update_soon(self) -> None:
         """Examine the tasks that have run, before any of their new timers can wake them."""
@@ -139,9 +166,7 @@ class Timers:
 
     def _update(self) -> None:
         self._is_updating, ready = False, []
-        if self._has_new_start:
-            self._has_new_start = False
-            self._watch(self._other_tasks())
+        self._watch_new_tasks()
         while self._changed:
             future = self._changed.pop()
             if future.done() or not awaiting.is_task(future):
@@ -149,9 +174,15 @@ class Timers:
             self._gate.watch(future)
             if future.done() or future in self._in_steps:  # a step's timers are part of it
                 continue
-            self._watch(awaiting.awaited_futures(future) or ())
+            if future not in self._background:
+                self._watch(awaiting.awaited_futures(future) or ())
             if awaiting.is_task(future):
                 waiter, timers = awaiting.waiter(future), awaiting.timers(future)
+                if timers and self._background.get(future):
+                    self._beats.append(self._background.pop(future))
+                    self._heartbeats.add(future)
+                    self._seen.discard(future)
+                    continue
                 self._watched[future] = (waiter, min(timers, key=due, default=None))
                 self._watched_at[future] = SystemClock.monotonic()
                 if timers:
@@ -164,10 +195,21 @@ class Timers:
             self.note_running(task)
         self.update_soon()
 
+    def _watch_new_tasks(self) -> None:
+        if self._has_new_start:
+            self._has_new_start = False
+            new = set(self._other_tasks()).difference(self._seen, self._heartbeats, self._changed)
+            self._watch(new)
+            self._background.update(dict.fromkeys(new, 0))
+
     def _watch(self, futures: Iterable[Future[Any]]) -> None:
-        new = set(futures) - self._seen
-        self._seen |= new
-        self._changed |= new
+        for future in futures:
+            if future not in self._seen:
+                self._heartbeats.discard(future)
+                self._seen.add(future)
+                self._changed.add(future)
+            elif self._background.pop(future, None) is not None:  # the job awaits it now
+                self._watch(awaiting.awaited_futures(future) or ())
 
     def _wake(self, task: Future[Any], waiter: Future[Any]) -> None:
         if task in self._watched and self._watched[task][0] is waiter:

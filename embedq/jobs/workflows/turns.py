@@ -228,12 +228,6 @@ class Turns:
         """The steps that only wait until the job cancels them again."""
         return {name for (name, _), is_offered in self._reached.items() if not is_offered}
 
-    @property
-    def first_unreached(self) -> str | None:
-        """The name of the first stored outcome that no task has reached, or None."""
-        passed = self._reached.keys() | self._withdrawn
-        return next((key[0] for _, key in self._replay if key not in passed), None)
-
     def skip(self) -> list[str]:
         """Continue without the unreached entries. Return the waits that this abandons."""
         while self._replay and self._replay[0][1] not in self._reached:

@@ -111,7 +111,7 @@ def check_in_sandbox(program, directory):
         )
 
 
-def check_on_pool(pool, programs, directory, replay=jobs.STRICT):
+def check_on_pool(pool, programs, directory):
     """Run programs on a real pool. It needs the `job_location` fixture."""
     last_activity = time.monotonic()
 
@@ -120,7 +120,7 @@ def check_on_pool(pool, programs, directory, replay=jobs.STRICT):
         last_activity = time.monotonic() if is_active else last_activity
         return time.monotonic() - last_activity > TIMEOUT_S
 
-    broker, _ = deploy(jobs.declare, pool, replay, redact=[SECRET_PATTERN])
+    broker, _ = deploy(jobs.declare, pool, redact=[SECRET_PATTERN])
     with broker:
         run(broker, programs, directory, lambda: time.sleep(POLL_S), has_stopped)
 

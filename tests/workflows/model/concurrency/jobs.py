@@ -159,12 +159,9 @@ POOLS = {
 }
 
 
-STRICT = {"strict_replay": True}
-
-
-def declare(broker, pool, replay=STRICT):
+def declare(broker, pool):
     sequential, concurrent, options = POOLS[pool]
-    options = {"queue": "model", "retry": RETRY, **options, **replay}
+    options = {"queue": "model", "retry": RETRY, **options}
     if pool.startswith("single"):  # each job name would have a limit of its own
         declared[False] = declared[True] = broker.job(concurrent, name="single", **options)
         return
