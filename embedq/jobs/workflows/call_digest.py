@@ -2,7 +2,8 @@
 
 A digest has one checksum for each parameter of each job, over the values of all calls. That allows
 a deployment to rename a job, or to add or remove an argument in all of its calls, while workflows
-are in progress. Any other difference means that the stored results belong to other calls.
+are in progress. A second digest omits the fields that only have their default, so that a class can
+gain or lose one. Any other difference means that the stored results belong to other calls.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
@@ -18,6 +19,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
+from embedq.jobs.workflows.default_fields import without_defaults
 from embedq.support.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.
 _PARAMETERS_MAX: Final = 200
+#: Stored data up to 0.10.0 has no second digest. A class can have gained this many fields since.
+_APPENDED_FIELDS_MAX: Final = 3
 
 
 class _Argument(NamedTuple):
@@ -34,11 +38,16 @@ class _Argument(NamedTuple):
     is_uniform: bool
 
 
-class _Digest(msgspec.Struct, array_like=True):
+class _Digest(msgspec.Struct, array_like=True, omit_defaults=True):
     """The checksum of the order of the jobs, and their arguments by position or keyword."""
 
     order: int
     jobs: dict[str, dict[str, _Argument]]
+    #: The digest of the same calls without their default fields, if they have any.
+    without_defaults: str = ""
+
+
+_decode: Final = msgspec.json.Decoder(_Digest).decode
 
 
 def digest_calls(bodies: Iterable[bytes]) -> str:
@@ -70,6 +79,26 @@ def digest_calls(bodies: Iterable[bytes]) -> str:
     return msgspec.json.encode(digest).decode()
 
 
+def digest_to_store(digest: str, bodies: Sequence[bytes], jobs: Mapping[str, AnyJob]) -> str:
+    """Add the second digest to that of calls. It is slower, so a replay omits it."""
+    if not any(_has_container(parse_call(body)) for body in bodies):
+        return digest
+    if (second := digest_calls(_without_defaults(bodies, jobs))) == digest:
+        return digest
+    both = msgspec.structs.replace(_decode(digest), without_defaults=second)
+    return msgspec.json.encode(both).decode()
+
+
+def _has_container(call: Call) -> bool:
+    return any(memoryview(each)[0] in b"[{" for each in (*call.args, *call.kwargs.values()))
+
+
+def _without_defaults(
+    bodies: Iterable[bytes], jobs: Mapping[str, AnyJob], last: int | None = None
+) -> list[bytes]:
+    return [without_defaults(jobs[each.job].codec, each, last) for each in map(parse_call, bodies)]
+
+
 def _unordered(value: msgspec.Raw) -> bytes:
     """Sort the items of a value, because the order of a set differs between processes."""
     data = bytes(value)
@@ -99,15 +128,29 @@ def calls_differ(
     """Return whether the calls `bodies` of `jobs` differ from those with another digest."""
     if not _digests_differ(stored, current, bodies, jobs):
         return False
-    earlier = [jobs[call.job].codec.earlier_body(call) for call in map(parse_call, bodies)]
-    return _digests_differ(stored, digest_calls(earlier), earlier, jobs)
+    digests = [stored]
+    with suppress(msgspec.DecodeError):
+        digests += filter(None, [_decode(stored).without_defaults])
+    for form in _other_forms(bodies, jobs):
+        digest = digest_calls(form)
+        if not all(_digests_differ(each, digest, form, jobs) for each in digests):
+            return False
+    return True
+
+
+def _other_forms(bodies: Sequence[bytes], jobs: Mapping[str, AnyJob]) -> Iterator[list[bytes]]:
+    """Yield the bodies as other versions of their classes, or of embedq, have encoded them."""
+    yield _without_defaults(bodies, jobs)
+    yield [jobs[call.job].codec.earlier_body(call) for call in map(parse_call, bodies)]
+    for count in range(1, _APPENDED_FIELDS_MAX + 1):
+        yield _without_defaults(bodies, jobs, count)
 
 
 def _digests_differ(
     stored: str, current: str, bodies: Iterable[bytes], jobs: Mapping[str, AnyJob]
 ) -> bool:
     try:
-        old, new = (msgspec.json.decode(each, type=_Digest) for each in (stored, current))
+        old, new = _decode(stored), _decode(current)
     except msgspec.DecodeError:
         return _differ_from_0_3_0(stored, map(parse_call, map(without_marks, bodies)))
     if old.order != new.order or len(old.jobs) != len(new.jobs):

@@ -1,0 +1,109 @@
+"""Omit the fields of a call's arguments that only have their default."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from embedq.jobs.encoding.codec import Call, CallCodec
+from embedq.support.imports import imported_module
+
+_split_object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_split_array: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_NO_DEFAULT: Final = object()
+
+
+class _Field(NamedTuple):
+    attribute: str
+    keys: tuple[str, ...]
+    default: object
+
+
+def without_defaults(codec: CallCodec, call: Call, last: int | None = None) -> bytes:
+    """Return a call's body without such fields, or without those among the `last` of a class."""
+    with suppress(Exception):  # validators and comparisons are application code
+        args, kwargs = codec.decode(call)
+        call = msgspec.structs.replace(
+            call,
+            args=[_strip(*pair, last) for pair in zip(args, call.args, strict=True)],
+            kwargs={key: _strip(kwargs[key], data, last) for key, data in call.kwargs.items()},
+        )
+    return msgspec.json.encode(call)
+
+
+def _strip(value: object, data: msgspec.Raw, last: int | None) -> msgspec.Raw:
+    """Return `data`, which is the JSON form of `value`, without the defaults."""
+    bracket = bytes(memoryview(data)[:1])
+    parts: object
+    if bracket == b"{" and (fields := _fields(type(value))):
+        parts = members = _split_object(data)
+        for field, item, is_default in _values(value, fields, last):
+            for key in members.keys() & field.keys:
+                if is_default:
+                    del members[key]
+                else:
+                    members[key] = _strip(item, members[key], last)
+    elif bracket == b"[" and (fields := _fields(type(value))):
+        pairs = [*zip(_values(value, fields, last), _split_array(data), strict=False)]
+        while pairs and pairs[-1][0][2]:
+            pairs.pop()
+        parts = [_strip(item, each, last) for (_, item, _), each in pairs]
+    elif bracket == b"{" and isinstance(value, Mapping):
+        items = zip(value.values(), _split_object(data).items(), strict=True)
+        parts = {key: _strip(item, each, last) for item, (key, each) in items}
+    elif bracket == b"[" and isinstance(value, list | tuple):
+        parts = [_strip(*pair, last) for pair in zip(value, _split_array(data), strict=True)]
+    else:
+        return data
+    return msgspec.Raw(msgspec.json.encode(parts))
+
+
+def _values(
+    record: object, fields: tuple[_Field, ...], last: int | None
+) -> Iterator[tuple[_Field, object, bool]]:
+    """Yield each field, its value, and whether to omit it."""
+    for index, field in enumerate(fields):
+        value = getattr(record, field.attribute)
+        is_default = type(value) is type(field.default) and value == field.default
+        yield field, value, is_default and (last is None or index >= len(fields) - last)
+
+
+@lru_cache(maxsize=1_000)
+def _fields(cls: type[Any]) -> tuple[_Field, ...]:
+    if issubclass(cls, msgspec.Struct):
+        return tuple(
+            _Field(each.name, (each.encode_name,), _default(each.default, each.default_factory))
+            for each in msgspec.structs.fields(cls)
+        )
+    if dataclasses.is_dataclass(cls):
+        return tuple(
+            _Field(each.name, (each.name,), _default(each.default, each.default_factory))
+            for each in dataclasses.fields(cls)
+        )
+    if issubclass(cls, tuple) and (names := getattr(cls, "_fields", None)):
+        defaults = getattr(cls, "_field_defaults", {})
+        return tuple(_Field(name, (), defaults.get(name, _NO_DEFAULT)) for name in names)
+    if (pydantic := imported_module("pydantic")) and issubclass(cls, pydantic.BaseModel):
+        return tuple(
+            _Field(
+                name,
+                (name, each.alias or name, each.serialization_alias or name),
+                _default(each.default, each.default_factory),
+            )
+            for name, each in cls.model_fields.items()
+        )
+    return ()
+
+
+def _default(value: object, factory: Callable[[], object] | object) -> object:
+    """Return a field's default. Each library's marker for a missing one equals no value."""
+    if not callable(factory):
+        return value
+    with suppress(TypeError):  # it depends on other fields
+        return factory()
+    return _NO_DEFAULT
