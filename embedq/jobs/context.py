@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from itertools import count
 from threading import current_thread, get_ident, main_thread
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
@@ -18,7 +16,14 @@ from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.encoding import truncate_text
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.clock import SystemClock
-from embedq.errors import EmbedqError, InvalidOption, StaleLease, invalid_value, short_repr
+from embedq.errors import (
+    EmbedqError,
+    InvalidOption,
+    StaleLease,
+    UsageError,
+    invalid_value,
+    short_repr,
+)
 from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
@@ -31,6 +36,7 @@ from embedq.storage.read.jobs import JobProgress
 from embedq.storage.rows import REDRIVEN_FROM
 from embedq.workers import running_job
 from embedq.workers.hooks import PreserveError
+from embedq.workers.running_job import job_in
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -45,8 +51,8 @@ Redactor = Callable[[bytes], Callable[[str], str]]
 _LEASE_CHECK_S: Final = 0.1
 #: A job may read the status of another before and after its work without waiting for that job.
 _POLLS_OF_A_WAIT: Final = 3
-#: Counts the steps that other threads run without a job's context. `next` is atomic.
-_unstored_steps = count()
+#: The job of a step that has no context. The application may have passed any other one on.
+_NO_JOB: Final = object()
 
 
 class _LeaseCancelToken(CancelToken):
@@ -93,11 +99,13 @@ class JobContext:
         "_id",
         "_redactor",
         "_used",
+        "has_succeeded",
         "job",
         "loop_thread",
         "polls",
         "started",
         "task",
+        "threads",
         "used_scheduler",
         "used_waits",
     )
@@ -115,6 +123,8 @@ class JobContext:
         self._used: set[str] = set()
         # These attributes are not a public API.
         self.job = job
+        self.has_succeeded = False
+        self.threads = [get_ident()]
         self.task: Task[Any] | None = None
         self.loop_thread: int  # it is set together with `task`
         self.polls: dict[int, int] = {}  # how often it has read the status of each unfinished job
@@ -230,6 +240,8 @@ class JobContext:
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
         """Report progress, which appears in the job's status. Each call is one commit.
 
+        A replay reports nothing until it has passed its stored steps and waits.
+
         Raises:
             StaleLease: This attempt was cancelled or has timed out.
         """
@@ -240,13 +252,18 @@ class JobContext:
         )
         if self._delivery is not None:
             admin = self._delivery.backend.admin
-            if self._delivery.supervisor is not None:
-                self._delivery.supervisor.stop_progress()
             try:
+                if self._is_replaying():
+                    return
+                if self._delivery.supervisor is not None:
+                    self._delivery.supervisor.stop_progress()
                 write_fenced(self._delivery, admin.job_save_progress, report)
             except StaleLease:
                 self._delivery.cancelled.note_interruption()
                 raise
+
+    def _is_replaying(self) -> bool:
+        return self.waits.is_replaying
 
     async def aprogress(self, done: float, total: float | None = None, message: str = "") -> None:
         """Async variant of `progress`."""
@@ -271,12 +288,14 @@ class JobContext:
 
     @contextmanager
     def _enclosing(self) -> Iterator[None]:
-        """Attribute the log records of another thread to the job."""
+        """Attribute the log records and the inner steps of another thread to the job."""
         outer = ENCLOSING_JOB.get()
         ENCLOSING_JOB.set(outer if self._delivery is None else self)
+        self.threads.append(thread := get_ident())
         try:
             yield
         finally:
+            self.threads.remove(thread)
             ENCLOSING_JOB.set(outer)
 
 
@@ -333,23 +352,22 @@ def _check_function(name: str, function: object) -> None:
         )
 
 
-def _warn_in_plain_thread(name: str) -> None:
-    """Warn once about a step in a thread that a running job may have started."""
-    if current_thread() is main_thread() or ENCLOSING_JOB.get() is not None:
+def _check_thread(name: str) -> None:
+    """Refuse a step in a thread that a running job may have started."""
+    if not running_job.RUNNING_JOBS or current_thread() is main_thread():
         return
-    if running_job.RUNNING_JOBS and next(_unstored_steps) == 0:
-        logging.getLogger("embedq.jobs").warning(
-            "step %r is not stored, because thread %r is not running a job. If a job has started "
-            "this thread, each retry or resumption repeats the step; call embedq.current_job() "
-            "in the job, and pass its step method to the thread",
-            name,
-            current_thread().name,
+    if job_in(ENCLOSING_JOB) is None and not running_job.DIRECT_CALL.get():
+        raise UsageError(
+            f"step {name!r} cannot be stored, because thread {current_thread().name!r} does not "
+            "know which job it works for",
+            hint="get embedq.current_job().step in the job's own thread, and call it here",
         )
 
 
 @contextmanager
 def _outside_a_job(context: JobContext, name: str) -> Iterator[None]:
-    _warn_in_plain_thread(name)
+    if context.job is _NO_JOB:
+        _check_thread(name)
     used = context._used  # noqa: SLF001
     reserve_name(used, name)
     try:
@@ -386,6 +404,9 @@ class HookContext(JobContext):
         """The attempt number, starting at 1."""
         return 1 if self._delivery is None else self._delivery.attempt
 
+    def _is_replaying(self) -> bool:
+        return False
+
 
 CURRENT_JOB: Final[ContextVar[JobContext | None]] = running_job.CURRENT_JOB
 ENCLOSING_JOB: Final[ContextVar[JobContext | None]] = running_job.ENCLOSING_JOB
@@ -409,7 +430,7 @@ def current_job() -> JobContext:
     It has `id`, `original_id`, `name`, `headers`, `attempt`, `scheduled_at`, `cancelled` and
     `progress()`. Outside a job, as in a direct call, `id` is None and nothing is stored.
     """
-    return CURRENT_JOB.get() or ENCLOSING_JOB.get() or JobContext(None)
+    return job_in(CURRENT_JOB) or job_in(ENCLOSING_JOB) or JobContext(None)
 
 
 def report_wait(ids: MessageIds, seq: int, *, is_poll: bool) -> None:
@@ -428,7 +449,10 @@ def report_wait(ids: MessageIds, seq: int, *, is_poll: bool) -> None:
 
 
 def _step_context() -> JobContext:
-    return CURRENT_JOB.get() or JobContext(None)
+    if (context := job_in(CURRENT_JOB)) is not None:
+        return context
+    outer = job_in(ENCLOSING_JOB)  # that of `JobContext.step`, or of a hook
+    return outer if type(outer) is JobContext else JobContext(None, _NO_JOB)
 
 
 class StepFunction(Protocol):
@@ -517,9 +541,10 @@ def step(name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwar
         JobCancelled: The job was cancelled with cleanup before this run, or has seen
             that in `current_job().cancelled`.
         StaleLease: This attempt was cancelled or has timed out.
-        UsageError: The job has already used this name.
+        UsageError: The job has already used this name, or a job is running and this thread has
+            none. A thread that a job starts must use `current_job().step`.
     """
-    context = CURRENT_JOB.get() or JobContext(None)
+    context = _step_context()
     if (waits := context.used_waits) is not None and callable(function):
         value: Any = replay_step(waits, name, function)
         if value is not MISSING:

@@ -52,11 +52,12 @@ class Enclosure:
         return partial(self._call, handler)
 
     def _run(self, handler: Callable[..., Any], body: bytes, delivery: Delivery[Any]) -> object:
-        log = self._enter(delivery)
+        context, log = self._enter(delivery)
         value = None
         started_ms = delivery.backend.now_ms()
         try:
             value = handler(body, delivery) or self._suppressed(delivery, started_ms)
+            context.has_succeeded = type(value) is AckWithResult
         finally:
             if log is not None:
                 value, wait = self._exit(log, value)
@@ -69,12 +70,13 @@ class Enclosure:
     ) -> object:
         import asyncio  # noqa: PLC0415  # lazy import
 
-        log = self._enter(delivery)
+        context, log = self._enter(delivery)
         value = None
         may_await = True
         started_ms = delivery.backend.now_ms()
         try:
             value = await handler(body, delivery) or self._suppressed(delivery, started_ms)
+            context.has_succeeded = type(value) is AckWithResult
         except GeneratorExit:  # the event loop has closed
             may_await = False
             raise
@@ -95,14 +97,14 @@ class Enclosure:
         run_ms = max(0, delivery.backend.now_ms() - started_ms)
         return AckWithResult((job.name, NO_RESULT, started_ms, job.result_ttl_ms), run_ms * 1000)
 
-    def _enter(self, delivery: Delivery[Any]) -> RunLog | None:
+    def _enter(self, delivery: Delivery[Any]) -> tuple[HookContext, RunLog | None]:
         CURRENT_JOB.set(None)  # in the sandbox, a job that waits for a result runs other jobs
-        ENCLOSING_JOB.set(HookContext(delivery, self._job, self._redactor))
+        ENCLOSING_JOB.set(context := HookContext(delivery, self._job, self._redactor))
         if self._level is None:
-            return None
+            return context, None
         log = RunLog(delivery, self._level, self._redactor, self._sender.watch)
         OPEN_LOGS[delivery] = log
-        return log
+        return context, log
 
     def _exit(self, log: RunLog, value: object) -> tuple[object, Callable[[], None] | None]:
         """Return the value with the last records, or a function that waits for their commit."""

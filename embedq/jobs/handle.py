@@ -36,7 +36,7 @@ from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_attributes
-from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
+from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB, job_in
 
 if TYPE_CHECKING:
     import asyncio
@@ -162,7 +162,7 @@ class JobHandle(Serializable, Generic[R]):
         """
         runtime = self._broker.holder.runtime
         deadline = _deadline(_seconds(timeout))
-        if CURRENT_JOB.get() is not None and timeout != 0:
+        if job_in(CURRENT_JOB) is not None and timeout != 0:
             self._warn_of_deadlock(self._record(deadline))
         allowed = runtime.prepare_wait(self._is_finished, _seconds(timeout))
         deadline = min(deadline, _deadline(allowed))
@@ -186,7 +186,7 @@ class JobHandle(Serializable, Generic[R]):
         import asyncio  # noqa: PLC0415  # lazy import
 
         runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
-        if CURRENT_JOB.get() is not None and timeout != 0:
+        if job_in(CURRENT_JOB) is not None and timeout != 0:
             self._warn_of_deadlock(await self._arecord(deadline))
         allowed = await runtime.aprepare_wait(self._is_finished, _seconds(timeout))
         deadline, check_at = min(deadline, _deadline(allowed)), _deadline(WARN_AFTER_S)
@@ -502,7 +502,7 @@ def existing(record: T | None, id: str) -> T:
 
 
 def _is_in_job() -> bool:
-    return CURRENT_JOB.get() is not None or ENCLOSING_JOB.get() is not None
+    return job_in(CURRENT_JOB) is not None or job_in(ENCLOSING_JOB) is not None
 
 
 def _seconds(timeout: Duration | None) -> float | None:

@@ -10,6 +10,7 @@ from types import MethodType
 from typing import Any, Self
 
 from embedq.errors import InvalidOption
+from embedq.jobs.direct_call import call_directly
 from embedq.jobs.job import AnyJob, C, Job, P, R
 
 _log = logging.getLogger("embedq.jobs")
@@ -36,7 +37,7 @@ class MethodJob(Job[P, C, R]):
             and not self._accepts(None, *args, **kwargs)
         ):
             function = function.__func__
-        return function(*args, **kwargs)
+        return call_directly(function, args, kwargs)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Refuse a call whose first argument would become `self` by mistake."""

@@ -24,7 +24,7 @@ from embedq.errors import (
 from embedq.jobs.call import JobCall
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.encoding.values import ValueCodec, type_codec
-from embedq.jobs.workflows.call_digest import calls_differ, digest_calls
+from embedq.jobs.workflows.call_digest import calls_differ, digest_calls, digest_to_store
 from embedq.jobs.workflows.children import checked_calls, child_results, stored_children
 from embedq.jobs.workflows.concurrency import finish_steps
 from embedq.jobs.workflows.continuation import continuation
@@ -36,6 +36,7 @@ from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.workflows import WaitRecord
 from embedq.workers.hooks import PreserveError
+from embedq.workers.running_job import job_in
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -130,10 +131,12 @@ def _with_calls(
 ) -> _Wait[T]:
     bodies = [call.body for call in calls]
     digest = digest_calls(bodies)
-    request = WaitRequest(
-        name, "gather", _timeout_ms(timeout), len(calls), digest, signals=signals
-    )
     jobs = {call.job.name: call.job for call in calls}
+    is_stored = waits.loaded is not None and type(name) is str and name in waits.loaded.waits
+    stored = digest if is_stored else digest_to_store(digest, bodies, jobs)
+    request = WaitRequest(
+        name, "gather", _timeout_ms(timeout), len(calls), stored, signals=signals
+    )
     differs = partial(calls_differ, current=digest, bodies=bodies, jobs=jobs)
     return _Wait(request, outcome, partial(stored_children, waits, name, calls), differs)
 
@@ -278,7 +281,7 @@ def sleep(name: str, duration: Duration | None = None, *, until: datetime | None
     Raises:
         UsageError: No job is running, or the job has already used this name.
     """
-    context = CURRENT_JOB.get()
+    context = job_in(CURRENT_JOB)
     waits = None if context is None else context.used_waits
     if waits is None or not waits.replay_sleep(name):
         waits = _current_waits("sleep")
@@ -317,7 +320,8 @@ def _sleep_request(name: str, duration: Duration | None, until: datetime | None)
 def continue_as(call: JobCall[Any]) -> NoReturn:
     """End this run, and start the job again with other arguments and an empty journal.
 
-    The job keeps its id, its parent, its options and the signals that it has not read.
+    The job keeps its id, its parent, its options and the signals that it has not read. The steps
+    and waits in its `finally` blocks run first.
 
     Args:
         call: The result of `Job.call` for the running job, without options from `Job.using`.
@@ -327,10 +331,10 @@ def continue_as(call: JobCall[Any]) -> NoReturn:
         UsageError: No job is running, or `call` is not a plain call of the running job.
     """
     waits = _current_waits("continue_as")
-    _run(waits, partial(_continue_as, waits, call))
+    _run(waits, partial(_continue_as, waits, call, is_main=current_job().task is None))
 
 
-def _continue_as(waits: Waits, call: JobCall[Any]) -> NoReturn:
+def _continue_as(waits: Waits, call: JobCall[Any], *, is_main: bool) -> NoReturn:
     waits.check_active()
     try:
         ending = continuation(waits.delivery, current_job().job, call)
@@ -341,7 +345,10 @@ def _continue_as(waits: Waits, call: JobCall[Any]) -> NoReturn:
     journal.wait_count += 1
     if journal.state.cleanup == "continuation" and waits.cancellation is None:
         raise waits.cancelled()
-    waits.end_run(ending)
+    if not is_main:  # the job's own task might never receive the exception
+        waits.end_run(ending)
+    waits.continuation = waits.continuation or ending
+    raise JobSuspended
 
 
 def patched(name: str) -> bool:
@@ -421,8 +428,9 @@ async def asleep(
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:
     """Async variant of `continue_as`."""
     waits, scheduler = _current_waits("continue_as"), current_job().scheduler()
+    is_main = current_job().is_main_task()
     async with PreserveError(scheduler.operation("")):
-        await scheduler.call(partial(_continue_as, waits, call))
+        await scheduler.call(partial(_continue_as, waits, call, is_main=is_main))
 
 
 def _enter(waits: Waits, wait: _Wait[T]) -> T:
@@ -452,7 +460,7 @@ def _run(waits: Waits, wait: Callable[[], T]) -> T:
 
 
 def _current_waits(function: str) -> Waits:
-    context = CURRENT_JOB.get()
+    context = job_in(CURRENT_JOB)
     if context is None:
         raise UsageError(
             f"embedq.{function}() suspends the running job, but this thread is not running a job",

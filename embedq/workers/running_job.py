@@ -1,22 +1,27 @@
-"""The job that the current thread or task runs, for the log records that it creates."""
+"""The job that the current thread or task runs, also for the log records that it creates."""
 
 from __future__ import annotations
 
 import logging
+import sys
+import threading
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from embedq.broker.delivery import Delivery
 
 
 class RunningJob(Protocol):
-    """The part of `JobContext` that log records need."""
+    """The part of `JobContext` that this module needs."""
 
-    _delivery: Delivery[Any]
+    _delivery: Delivery[Any] | None
+    has_succeeded: bool
+    #: The job's own thread, and those in which `JobContext.step` is running.
+    threads: list[int]
 
     @property
-    def name(self) -> str:
+    def name(self) -> str | None:
         """The job name."""
 
 
@@ -26,6 +31,38 @@ CURRENT_JOB: Final[ContextVar[Any]] = ContextVar("embedq_job", default=None)
 ENCLOSING_JOB: Final[ContextVar[Any]] = ContextVar("embedq_enclosing_job", default=None)
 #: The `JobContext` of each job function that runs in this process.
 RUNNING_JOBS: Final[set[object]] = set()
+#: Whether the application has called a job's function itself, instead of enqueueing the call.
+DIRECT_CALL: Final = ContextVar("embedq_direct_call", default=False)
+
+J = TypeVar("J", bound=RunningJob)
+_THREADS_INHERIT: Final = getattr(sys.flags, "thread_inherit_context", False)
+_PROBE: Final[ContextVar[object]] = ContextVar("embedq_probe")
+
+
+def job_in(variable: ContextVar[J | None]) -> J | None:
+    """Return the job in a context variable, unless the caller no longer works for it.
+
+    The context of a failed attempt remains, so that its threads learn that they must stop.
+    """
+    job = variable.get()
+    if job is None or job.has_succeeded:
+        return None
+    if _THREADS_INHERIT and threading.get_ident() not in job.threads and _is_inherited(variable):
+        return None  # a pool's thread serves other jobs than the one that has started it
+    return job
+
+
+def _is_inherited(variable: ContextVar[Any]) -> bool:
+    """Return whether a variable's value comes from the context with which this thread started."""
+    initial = getattr(threading.current_thread(), "_context", None)
+    if initial is None or initial.get(variable) is not variable.get():
+        return False
+    token = _PROBE.set(probe := object())
+    is_initial = initial.get(_PROBE) is probe
+    _PROBE.reset(token)
+    # Any other context was passed to the thread, unless it is the copy that a task has made.
+    asyncio = sys.modules.get("asyncio")
+    return is_initial or (asyncio is not None and asyncio._get_running_loop() is not None)  # noqa: SLF001
 
 
 def job_of_logger(name: str) -> RunningJob | None:
@@ -33,7 +70,7 @@ def job_of_logger(name: str) -> RunningJob | None:
 
     The host can work for other jobs on a job's thread, so most of embedq's loggers have none.
     """
-    job: RunningJob | None = CURRENT_JOB.get() or ENCLOSING_JOB.get()
+    job: RunningJob | None = job_in(CURRENT_JOB) or job_in(ENCLOSING_JOB)
     if job is None or (name.partition(".")[0] == "embedq" and name != "embedq.jobs"):
         return None
     return job
@@ -49,7 +86,9 @@ def job_fields(record: logging.LogRecord) -> dict[str, str]:
     if is_outcome(record):
         return {name: vars(record)[name] for name in ("job_name", "job_id")}
     job = job_of_logger(record.name)
-    return {} if job is None else {"job_name": job.name, "job_id": job._delivery.id}  # noqa: SLF001
+    if job is None or (delivery := job._delivery) is None:  # noqa: SLF001
+        return {}
+    return {"job_name": job.name or "", "job_id": delivery.id}
 
 
 class JobLogFilter(logging.Filter):

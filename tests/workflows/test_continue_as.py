@@ -1,5 +1,6 @@
 """Starting a job again with other arguments and an empty journal."""
 
+import asyncio
 import contextlib
 from dataclasses import replace
 
@@ -11,6 +12,9 @@ from embedq import (
     JobFailed,
     RetryPolicy,
     UsageError,
+    acontinue_as,
+    asleep,
+    astep,
     continue_as,
     current_job,
     gather,
@@ -133,3 +137,39 @@ def test_invalid_call_fails_the_job_without_retries(path, call, text):
         assert handle.status().attempts == 1
     with pytest.raises(UsageError, match="not running a job"):
         continue_as(job.call())
+
+
+def test_steps_and_waits_in_finally_blocks_run_once_in_each_round(app, box):
+    log = []
+
+    @app.job
+    def job(round_: int) -> None:
+        step("lock", log.append, f"lock {round_}")
+        try:
+            if round_ < 2:
+                continue_as(job.call(round_ + 1))
+        finally:
+            sleep("settle", 1)
+            step("unlock", log.append, f"unlock {round_}")
+
+    job.enqueue(0).result()
+    assert log == [f"{action} {n}" for n in range(3) for action in ("lock", "unlock")]
+
+
+@pytest.mark.parametrize("is_concurrent", [True, False])
+def test_finally_blocks_of_an_async_job_run_before_it_continues(app, box, is_concurrent):
+    log = []
+
+    @app.job
+    async def job(round_: int) -> None:
+        if is_concurrent:
+            await asyncio.gather(astep("a", int), astep("b", int))
+        try:
+            if round_ < 2:
+                await acontinue_as(job.call(round_ + 1))
+        finally:
+            await asleep("settle", 1)
+            await astep("unlock", log.append, round_)
+
+    job.enqueue(0).result()
+    assert log == [0, 1, 2]

@@ -27,6 +27,7 @@ from embedq.storage.read.job_logs import (
 )
 from embedq.storage.read.journal import WorkflowState
 from embedq.support.locks import new_rlock
+from embedq.workers.running_job import job_in
 
 if TYPE_CHECKING:
     from embedq.jobs.workflows.waits import Waits
@@ -109,7 +110,7 @@ class RunLog:
 
     def _holds(self) -> bool:
         """Return whether the caller's record may belong to a replay."""
-        if (context := CURRENT_JOB.get()) is None:  # a hook, or a step in another thread
+        if (context := job_in(CURRENT_JOB)) is None:  # a hook, or a step in another thread
             self._check_replay()
             return False
         self._context = context

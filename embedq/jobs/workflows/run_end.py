@@ -30,7 +30,7 @@ def is_ending(waits: Waits, error: BaseException) -> bool:
     if isinstance(waits.ending, Exception) and isinstance(error, Exception):
         return True
     if isinstance(error, JobSuspended):
-        return waits.ending is not None
+        return waits.ending is not None or waits.continuation is not None
     return waits.is_cancellation(error)
 
 
@@ -104,6 +104,7 @@ def _permanent(error: BaseException) -> PermanentFailure:
 def ends_delivery(waits: Waits) -> bool:
     """Return whether the job is suspended, continued or cancelled instead of having a result."""
     waits.check_substitutions()
+    waits.ending = waits.ending or waits.continuation
     return waits.ending is not None or waits.is_told_to_stop or _has_compensated(waits)
 
 
