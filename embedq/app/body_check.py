@@ -8,7 +8,7 @@ from embedq.errors import InvalidPayload
 from embedq.payload import BYTES, JSON, TEXT, decode, encode, encode_error, unsupported_type
 from embedq.support.imports import imported_module
 from embedq.support.loss_screen import Verdict, screen_for
-from embedq.support.losses import BinaryAsTextError, ChangedValueError, losses
+from embedq.support.losses import BinaryAsTextError, LostKeyError, losses
 from embedq.support.roundtrip import RoundTripError
 from embedq.support.type_hints import class_of, field_names, plain_members
 
@@ -42,13 +42,12 @@ class BodyCheck:
             if type(received) is str:
                 raise encode_error(body, BinaryAsTextError())
             return data
-        if received is not _UNDECODABLE and verdict is not Verdict.UNKNOWN:
-            with suppress(Exception):  # Comparisons and serializers are application code.
-                is_ambiguous = verdict is Verdict.AMBIGUOUS
-                if received == body if is_ambiguous else encode(received)[1] == data:
+        if verdict is Verdict.AMBIGUOUS:
+            with suppress(Exception):  # Comparisons are application code.
+                if received == body:
                     return data
         loss = self._find_loss(body, data, received)
-        if self._is_decoded and (loss or received is _UNDECODABLE):
+        if self._is_decoded and (loss or received is _UNDECODABLE or verdict is Verdict.AMBIGUOUS):
             data, loss = self._try_other_forms(body) or (data, loss)
         if loss is not None:
             raise encode_error(body, loss) from loss
@@ -66,8 +65,8 @@ class BodyCheck:
             arrived = received if is_decoded else decode(JSON, data)
             errors = losses(body, arrived, self._type, is_decoded=is_decoded)
             first = next(errors, None)
-            if isinstance(first, ChangedValueError) and _has_stored_form(received, data):
-                return next((e for e in errors if not isinstance(e, ChangedValueError)), None)
+            if isinstance(first, LostKeyError) and _has_stored_form(received, data):
+                return next((e for e in errors if not isinstance(e, LostKeyError)), None)
         except InvalidPayload:  # A `msgspec.Raw` in the body is not JSON.
             return None
         except RecursionError:

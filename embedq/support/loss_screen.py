@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 
 from embedq.support.losses import ARRAY_TYPES
-from embedq.support.pydantic_dump import has_custom_conversion
+from embedq.support.pydantic_dump import may_lose_fields
 from embedq.support.roundtrip import BINARY_TYPES, has_named_zone
 from embedq.support.type_hints import (
     class_of,
@@ -46,9 +46,8 @@ class Verdict(IntEnum):
     """The result of a screen, in the order of the work that remains."""
 
     CLEAR = auto()
-    #: Application code converts a value. There is no loss if the decoded body has the same JSON.
-    CONVERTED = auto()
-    #: A union can choose another class. There is no loss if the decoded body is equal.
+    #: A union can choose another class, or a model can read other keys. There is no loss if the
+    #: decoded body is equal.
     AMBIGUOUS = auto()
     UNKNOWN = auto()
 
@@ -195,9 +194,8 @@ class _AnnotationScreen(Screen):
         ]
         if getattr(cls, "model_config", {}).get("extra") == "allow":
             parts.append((partial(_attributes, attrgetter("model_extra")), self._inner(Any)))
-        hooks = ("__post_init__", "__attrs_post_init__")
-        converts = any(hasattr(cls, each) for each in hooks) or has_custom_conversion(cls)
-        return _Plan(parts, Verdict.CONVERTED if converts and self._is_decoded else Verdict.CLEAR)
+        is_doubtful = self._is_decoded and may_lose_fields(cls)
+        return _Plan(parts, Verdict.AMBIGUOUS if is_doubtful else Verdict.CLEAR)
 
 
 def _are_tagged(records: list[Any]) -> bool:

@@ -1,13 +1,13 @@
 """Find the silent losses between a message body and what its consumer receives.
 
 Unlike a job argument, a body may arrive in its JSON form: a date as text, a tuple as a list and a
-record as a dict. It must keep its fields, its keys, its bytes and the zone of a `time`.
+record as a dict. It must keep its fields, its keys, its bytes and the zone of a `time`. What the
+application's validators and serializers do to a value is no loss.
 """
 
 from collections import deque
 from collections.abc import Iterator, Mapping
 from datetime import time
-from decimal import Decimal
 from enum import Enum, auto
 from typing import Any, Final
 
@@ -20,7 +20,6 @@ from embedq.support.roundtrip import (
     LostZoneError,
     RoundTripError,
     children,
-    differences,
     has_named_zone,
 )
 from embedq.support.type_hints import (
@@ -52,13 +51,9 @@ class BinaryAsTextError(RoundTripError):
         super().__init__("", "the bytes would arrive as text")
 
 
-class ChangedValueError(RoundTripError):
-    """A value differs after decoding. That is no loss if a serializer chose the stored value."""
+class LostKeyError(RoundTripError):
+    """A key is missing after decoding. That is no loss if a serializer has omitted it."""
 
-    hint = "make the validator or __post_init__ keep a value that is already set"
-
-
-class _LostKeyError(ChangedValueError):
     hint = "add the key to the annotated type, or remove it from the body"
 
 
@@ -70,7 +65,6 @@ class _Form(Enum):
     """How the received value was made."""
 
     DECODED = auto()  # decoded to its annotation
-    CONVERTED = auto()  # likewise, but from a dict, so validators change it for the first time
     JSON = auto()  # not decoded; a consumer can restore what the annotation declares
 
 
@@ -101,13 +95,10 @@ def _scalar_losses(sent: Any, received: object, annotation: object, form: _Form)
         )
         if isinstance(received, str) and not is_declared:
             yield BinaryAsTextError()
-    elif has_named_zone(sent):
-        if received == sent.isoformat() or (isinstance(received, time) and not received.tzinfo):
-            yield LostZoneError()
-    elif form is _Form.DECODED and type(sent) is type(received):
-        for error in differences(sent, received, Any, exact=True):
-            if not (isinstance(sent, Decimal) and str(sent) == str(received)):  # NaN
-                yield ChangedValueError("", str(error))
+    elif has_named_zone(sent) and (
+        received == sent.isoformat() or (isinstance(received, time) and not received.tzinfo)
+    ):
+        yield LostZoneError()
 
 
 def _under(step: str, errors: _Errors) -> _Errors:
@@ -136,7 +127,7 @@ def _dict_losses(
         elif not all(isinstance(each, str) for each in (key, *received)):
             yield ChangedKeyError(step, "the key would be merged with another one")
         elif form is not _Form.JSON:
-            yield _LostKeyError(step, "the key would be lost")
+            yield LostKeyError(step, "the key would be lost")
 
 
 def _array_losses(sent: Any, received: Any, annotation: object, form: _Form) -> _Errors:  # noqa: ANN401
@@ -147,8 +138,6 @@ def _array_losses(sent: Any, received: Any, annotation: object, form: _Form) -> 
     elif len(sent) == len(received):
         for index, pair in enumerate(zip(sent, received, strict=True)):
             yield from _under(f"[{index}]", _losses(*pair, item_type(annotation, index), form))
-    elif form is _Form.DECODED:
-        yield ChangedValueError("", f"{len(sent)} items would arrive as {len(received)}")
 
 
 def _set_losses(sent: Any, received: Any, annotation: object, form: _Form) -> _Errors:  # noqa: ANN401
@@ -159,7 +148,7 @@ def _set_losses(sent: Any, received: Any, annotation: object, form: _Form) -> _E
             candidates = [members[item]]
         except (KeyError, TypeError):
             candidates = received
-        error: RoundTripError | None = ChangedValueError("", "an item would be lost")
+        error: RoundTripError | None = None
         for candidate in candidates:
             if (error := next(_losses(item, candidate, annotation, form), None)) is None:
                 break
@@ -228,7 +217,7 @@ def _conversion_losses(sent: dict[Any, Any], record: Any) -> _Errors:  # noqa: A
     cls = record.__class__
     types = field_types(cls) or {}
     if getattr(record, "__pydantic_root_model__", False):
-        yield from _losses(sent, record.root, types["root"], _Form.CONVERTED)
+        yield from _losses(sent, record.root, types["root"], _Form.DECODED)
         return
     fields, names = _fields(record), names_by_key(cls)
     is_struct = isinstance(record, msgspec.Struct)
@@ -237,7 +226,7 @@ def _conversion_losses(sent: dict[Any, Any], record: Any) -> _Errors:  # noqa: A
     for key, value in sent.items():
         name = names.get(key, None if is_struct else key)
         if name in fields:
-            errors = _losses(value, fields[name], types.get(name, Any), _Form.CONVERTED)
+            errors = _losses(value, fields[name], types.get(name, Any), _Form.DECODED)
             yield from _under(f".{key}", errors)
         elif key not in ignored and not reads_other_keys(cls):
             yield LostFieldError(f".{key}", "the key would be lost")

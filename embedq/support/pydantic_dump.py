@@ -31,13 +31,6 @@ _MASK: Final = b"**********"
 #: The serializer of `Secret[T]`. In older pydantic versions it is a local function of this method.
 _SECRET_SERIALIZERS: Final = ("_serialize_secret", "Secret.__get_pydantic_core_schema__.")
 _RECORDS: Final = ("model-fields", "dataclass-args", "typed-dict")
-#: The schemas that validate their own JSON form without changing it.
-_PLAIN_SCHEMAS: Final = frozenset(
-    {*_RECORDS, "model", "dataclass", "model-field", "dataclass-field", "typed-dict-field"}
-    | {"computed-field", "default", "definition-ref", "nullable", "union", "tagged-union"}
-    | {"any", "none", "bool", "int", "float", "decimal", "str", "bytes", "literal", "enum", "uuid"}
-    | {"date", "time", "datetime", "timedelta", "list", "tuple", "set", "frozenset", "dict"}
-)
 #: Schema entries that can hold application data.
 _DATA_KEYS: Final = ("default", "metadata", "config", "expected", "custom_error_context")
 _decode_level: Final[Any] = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw]).decode
@@ -87,9 +80,12 @@ def excluded_fields(record: object) -> set[str]:
     }
 
 
-def has_custom_conversion(cls: type) -> bool:
-    """Return whether a model has validators, serializers or settings that can change a value."""
-    return hasattr(cls, "model_dump_json") and _inspect_model(cls).has_custom_conversion
+def may_lose_fields(cls: type) -> bool:
+    """Return whether a model's validation may read other keys than its JSON has."""
+    if not hasattr(cls, "model_dump_json"):
+        return False
+    info = _inspect_model(cls)
+    return info.edits_input or bool(info.lost)
 
 
 def reads_other_keys(cls: type) -> bool:
@@ -288,7 +284,6 @@ class _ModelInfo(NamedTuple):
     #: Whether the serializer's `to_json()`, which is faster, equals `model_dump_json()`.
     is_direct: bool = False
     may_have_defaults: bool = True
-    has_custom_conversion: bool = True
 
 
 @lru_cache(maxsize=512)
@@ -308,7 +303,6 @@ def _inspect_model(cls: Any) -> _ModelInfo:  # noqa: ANN401
         for each in _lost(node, config, {}).items()
     )
     can_merge = options and all(loss is not _Loss.OTHER for *_, loss in lost)
-    overrides_dump = sum("model_dump_json" in vars(base) for base in cls.__mro__) > 1
     return _ModelInfo(
         options,
         any(name.startswith(_SECRET_SERIALIZERS) for name in functions),
@@ -316,16 +310,9 @@ def _inspect_model(cls: Any) -> _ModelInfo:  # noqa: ANN401
         _renamed(nodes, options) if can_merge else None,
         any(_edits_input(node) for node, _ in nodes),
         by_name,
-        by_name and not overrides_dump,
+        by_name and sum("model_dump_json" in vars(base) for base in cls.__mro__) == 1,
         any(node["type"] in {"default", "any"} for node, _ in nodes),
-        overrides_dump or bool(lost) or any(_converts(*node) for node in nodes),
     )
-
-
-def _converts(node: Schema, config: Schema) -> bool:
-    has_hook = node.get("post_init") or node.get("custom_init")
-    has_format = any(key.startswith(("ser_json_", "val_json_")) for key in config)
-    return bool(has_hook or has_format or node["type"] not in _PLAIN_SCHEMAS)
 
 
 def _renamed(nodes: list[tuple[Schema, Schema]], options: Mapping[str, bool]) -> Renamed | None:

@@ -51,14 +51,6 @@ class File:
     sizes: dict[int, int]
 
 
-@dataclass
-class Cart:
-    items: list[str] = field(init=False, compare=False)
-
-    def __post_init__(self):
-        self.items = []
-
-
 class Chunk(NamedTuple):
     data: bytes
 
@@ -109,12 +101,6 @@ class Refund(BaseModel):
     amount: int
 
 
-def filled_cart():
-    cart = Cart()
-    cart.items.append("book")
-    return cart
-
-
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @pytest.mark.parametrize(
     ("type_", "body", "field", "remedy"),
@@ -128,8 +114,6 @@ def filled_cart():
         (Team, Team(lead=Admin()), "$.lead.level", "add the field"),
         (None, Team(lead=Admin()), "$.lead.level", "add the field"),
         (OpenTeam, OpenTeam(lead=Admin()), "$.lead.level", "add the field"),
-        (Cart, filled_cart(), "$.items", "__post_init__"),
-        (Price, Price(cents=2), "$.cents", "validator"),
         (Charge | Refund, Refund(amount=1), "$", "Literal"),
         (None, {7: 20}, "$[7]", "str keys"),
         (dict, {"a": [{ID: 20}]}, f"$['a'][0][{ID!r}]", "str keys"),
@@ -168,6 +152,7 @@ def test_silent_loss_is_refused(broker, type_, body, field, remedy):
         (None, OpenTeam(lead=Admin()), {"lead": {"name": "", "level": 1}}),
         (File, File(b"x", {1: 2}), File(b"x", {1: 2})),
         (Login, Login(token="s3cret"), Login()),
+        (Price, Price(cents=2), Price(cents=200)),
         (Reading, Reading(value=1.26), Reading(value=1.3)),
         (list[User], [{"Name": " ann "}], [User(Name="ann")]),
         (list[Tagged], [{"type": "Tagged", "firstName": "a"}], [Tagged("a")]),
