@@ -12,6 +12,7 @@ from typing import Any, Self
 from embedq.errors import InvalidOption
 from embedq.jobs.direct_call import call_directly
 from embedq.jobs.job import AnyJob, C, Job, P, R
+from embedq.jobs.owners import Instance, traits_of
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -67,24 +68,27 @@ class MethodJob(Job[P, C, R]):
 def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
     """Number the methods of several objects, or wrappers of one function, that share a name.
 
-    Each call stores the number, so that it runs on the object for which it was enqueued.
+    Each call stores the number and the traits, so that it runs on its own object.
     """
     definition = _definition(job.function)
     if definition is job.function:
         return
     if previous is not None and _definition(previous.function) is definition:
         job.instances = previous.instances
-    if job.function not in job.instances:
-        job.instances.append(job.function)
-        if len(job.instances) == 2:  # noqa: PLR2004
+    functions = [each.function for each in job.instances]
+    if job.function not in functions:
+        functions.append(job.function)
+        job.instances.append(Instance(job.function, traits_of(job.function)))
+        if len(functions) == 2:  # noqa: PLR2004
             _log.warning(
                 "job %r is declared for several objects. They share the options of the last "
-                "declaration, a schedule replaces another object's with the same name, and every "
-                "process must declare them in the same order; "
+                "declaration, a schedule replaces another object's with the same name, and only "
+                "their classes and plain attributes identify them in other processes; "
                 "to separate them, give each its own name=",
                 job.name,
             )
-    job.codec.instance = job.instances.index(job.function) + 1
+    index = functions.index(job.function)
+    job.codec.instance, job.codec.traits = index + 1, job.instances[index].traits
 
 
 def class_suffix(job: AnyJob, instance: int) -> str:
@@ -94,7 +98,9 @@ def class_suffix(job: AnyJob, instance: int) -> str:
     """
     if not 1 < instance <= len(job.instances):
         return ""
-    first, owner = (getattr(job.instances[n], "__self__", None) for n in (0, instance - 1))
+    first, owner = (
+        getattr(job.instances[n].function, "__self__", None) for n in (0, instance - 1)
+    )
     if not (isinstance(first, type) and isinstance(owner, type)):
         return ""
     return "" if owner.__qualname__ == first.__qualname__ else f":{owner.__qualname__}"

@@ -36,6 +36,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
             that only type checkers see. Other arguments with such an annotation are plain JSON.
         handles_failure: The only argument is the `JobStatus` for a failure handler.
         zones: The position or keyword of each argument that has time zones, and their type tree.
+        traits: Describes the object of a method. See `embedq.jobs.owners`.
         call_timeout: The seconds, or null, that replace the job's timeout.
     """
 
@@ -48,6 +49,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     typed: list[int | str] | bool = False
     handles_failure: bool = False
     zones: list[tuple[int | str, Any]] = []
+    traits: list[int] = []
     call_timeout: msgspec.Raw = JOB_TIMEOUT
 
 
@@ -93,6 +95,7 @@ class CallCodec:
         self._plan = lru_cache(maxsize=64)(self._make_plan)
         #: The fields of `Call` that identify the function together with its name.
         self.instance = 0
+        self.traits: list[int] = []
         self.imported_as = ""
         #: The name of the result in errors and warnings.
         self.result_name = f"the return value of job {name!r}"
@@ -194,7 +197,15 @@ class CallCodec:
         """Return the body to which the host adds a `JobStatus`. Raises TypeError."""
         self.signature.bind(None)
         return _encode(
-            Call(self._name, [], {}, self.instance, self.imported_as, handles_failure=True)
+            Call(
+                self._name,
+                [],
+                {},
+                self.instance,
+                self.imported_as,
+                handles_failure=True,
+                traits=self.traits,
+            )
         )
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
@@ -206,7 +217,14 @@ class CallCodec:
         if classes in plan.plain:
             try:
                 return _encode(
-                    _new_call(self._name, [*args], kwargs, self.instance, self.imported_as)
+                    _new_call(
+                        self._name,
+                        [*args],
+                        kwargs,
+                        self.instance,
+                        self.imported_as,
+                        traits=self.traits,
+                    )
                 )
             except UnicodeEncodeError:
                 pass  # reported below, with the name of the argument
@@ -269,8 +287,17 @@ class CallCodec:
 
         positional = [raw(index, value) for index, value in enumerate(args)]
         named = {key: raw(key, value) for key, value in kwargs.items()}
-        identity = (self.instance, self.imported_as)
-        return Call(self._name, positional, named, *identity, offset, typed or False, zones=zones)
+        return Call(
+            self._name,
+            positional,
+            named,
+            self.instance,
+            self.imported_as,
+            offset,
+            typed or False,
+            zones=zones,
+            traits=self.traits,
+        )
 
     def earlier_body(self, call: Call) -> bytes:
         """Return a call as in stored data of 0.3.0 and 0.4.0. Only pydantic models differ."""

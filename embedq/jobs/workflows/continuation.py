@@ -39,7 +39,7 @@ def continuation(delivery: Delivery[Any], running: object, call: object) -> Cont
         )
     # The job can have several names, and the workers of its queue know the current one.
     old = parse_call(delivery.raw)
-    identity = {"job": old.job, "instance": old.instance, "imported_as": old.imported_as}
+    identity = {name: getattr(old, name) for name in ("job", "instance", "imported_as", "traits")}
     new = msgspec.structs.replace(parse_call(call.body), call_timeout=old.call_timeout, **identity)
     body = msgspec.json.encode(new)
     if len(body) > (limit := delivery.backend.limits.body_bytes):

@@ -39,8 +39,9 @@ def without_defaults(codec: CallCodec, call: Call, last: int | None = None) -> b
 def _strip(value: object, data: msgspec.Raw, last: int | None) -> msgspec.Raw:
     """Return `data`, which is the JSON form of `value`, without the defaults."""
     bracket = bytes(memoryview(data)[:1])
+    cls: Any = type(value)
     parts: object
-    if bracket == b"{" and (fields := _fields(type(value))):
+    if bracket == b"{" and (fields := _fields(cls)):
         parts = members = _split_object(data)
         for field, item, is_default in _values(value, fields, last):
             for key in members.keys() & field.keys:
@@ -48,7 +49,7 @@ def _strip(value: object, data: msgspec.Raw, last: int | None) -> msgspec.Raw:
                     del members[key]
                 else:
                     members[key] = _strip(item, members[key], last)
-    elif bracket == b"[" and (fields := _fields(type(value))):
+    elif bracket == b"[" and (fields := _fields(cls)):
         pairs = [*zip(_values(value, fields, last), _split_array(data), strict=False)]
         while pairs and pairs[-1][0][2]:
             pairs.pop()
