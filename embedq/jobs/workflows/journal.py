@@ -225,7 +225,7 @@ class Journal:
         self._note(job_state_keys.REORDERED_TIMERS, 1)
 
     def accepts(self, problem: str) -> bool:
-        """Return whether an operator lets this run and later ones deviate from the stored order."""
+        """Return whether an operator lets this run and later ones follow another order."""
         key = job_state_keys.accepted(problem)
         if self.state.code.is_accepted and key not in self._notes:
             self._note(key, 1)

@@ -135,6 +135,14 @@ class Effects:
         self._finished.add(effect)
 
 
+def _repeat(run, count):
+    """Run a job until it succeeds or refuses its code."""
+    for _ in range(count):
+        status = run(100_000)
+        if status.state == "succeeded" or "code has changed" in status.error.message:
+            return
+
+
 def explore(seed, app, box, monkeypatch):
     """Run the workflow of a seed to its end. Return the violations and the deployed versions."""
     rng = random.Random(seed)
@@ -163,10 +171,7 @@ def explore(seed, app, box, monkeypatch):
     # The version that has run last must be able to finish the job.
     for source in reversed(versions):
         deploy(source)
-        for _ in range(sum(map(len, program.scripts.values())) + 1):
-            status = run(100_000)
-            if status.state == "succeeded" or "code has changed" in status.error.message:
-                break
+        _repeat(run, sum(map(len, program.scripts.values())) + 1)
     if handle.status().state != "succeeded":
         effects.violations.append(f"no version finishes the job: {handle.status().error}")
     return effects.violations, versions
