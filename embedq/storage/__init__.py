@@ -9,7 +9,7 @@ Modules by subject:
 - Workflows: `workflow_tracker`, `descendants`.
 - The schema and stored values: `schema`, `format2`, `rows`, `staged`, `tail`, `job_state_keys`.
 - Connections: `database`, `connection`, `inherited`.
-- Files and locks: `disk`, `ownership`.
+- Files and locks: `disk`, `ownership`, `vacancy`.
 - Backup, copy, import and export: `backup`, `copy`, `tables`.
 - Verification and repair: `verify`, `inspect`, `salvage`, `fileformat`.
 """

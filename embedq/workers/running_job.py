@@ -8,6 +8,8 @@ import threading
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
+from embedq.support.imports import imported_module
+
 if TYPE_CHECKING:
     from embedq.broker.delivery import Delivery
 
@@ -61,7 +63,7 @@ def _is_inherited(variable: ContextVar[Any]) -> bool:
     is_initial = initial.get(_PROBE) is probe
     _PROBE.reset(token)
     # Any other context was passed to the thread, unless it is the copy that a task has made.
-    asyncio = sys.modules.get("asyncio")
+    asyncio = imported_module("asyncio")
     return is_initial or (asyncio is not None and asyncio._get_running_loop() is not None)  # noqa: SLF001
 
 

@@ -30,6 +30,7 @@ ALLOWED = {
     "embedq/jobs/encoding/annotations.py:_import": "tests a name before a regular import",
     "embedq/jobs/step_errors/stored_errors.py:decode_error": "tests a name after a regular import",
     "embedq/jobs/step_errors/stored_errors.py:_classes": "includes a running import",
+    "embedq/jobs/workflows/code_changes.py:_namespace": "a job can run during its module's import",
     "embedq/spark/dependencies.py:is_installed": "tests a name, and a running import counts",
     "embedq/workers/main_module.py:load": "replaces the main module",
 }

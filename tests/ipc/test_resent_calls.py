@@ -21,7 +21,7 @@ from embedq.storage.ops import decode_put_results
 from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines
 from embedq.storage.read.jobs import JobProgress
-from embedq.storage.read.journal import Cause, StepError
+from embedq.storage.read.journal import Cause, StepError, StoredCode
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.staged import Part
 from tests.ipc.hosts import Hosts
@@ -34,7 +34,7 @@ READS = {
     "group_stats", "info", "job_backlog", "job_blockers", "job_child_results", "job_ended_waits",
     "job_first_seq", "job_get", "job_history", "job_journal", "job_list", "job_logs", "job_queues",
     "job_reopenable", "job_scan", "job_signatures", "job_stats", "job_step_error",
-    "job_step_result", "job_timeline", "job_totals", "job_wait", "leased",
+    "job_step_result", "job_outline", "job_timeline", "job_totals", "job_wait", "leased",
     "limit_keys_wait", "limits", "message_page", "messages",
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
@@ -124,6 +124,12 @@ def failed_attempt(r):
     fail_for_an_hour(r, [[seq]])
     assert engine.admin.job_get(seq).state == "retrying"
     return seq
+
+
+def failed_step(r):
+    job = r.running_job()
+    r.admin.job_save_step_errors(*job, [StepError("step", 1, "caught", b"e")])
+    return [*job, [("step", 1)]]
 
 
 def log_chunk(r):
@@ -224,8 +230,10 @@ FENCED = {
     "job_enter_wait": lambda r: [*r.running_job(), WaitRequest("none", "gather")],
     "job_fail_step": lambda r: [*r.running_job(), "step"],
     "job_finish_cleanup": lambda r: r.running_job(),
+    "job_handle_step_errors": failed_step,
     "job_open_waits": lambda r: [*r.running_job(), [Opening(GATHER, CHILD)], [], False],
     "job_record_start": lambda r: [*r.running_job(), 7],
+    "job_replace_code": lambda r: [*r.running_job(), StoredCode("python")],
     "job_withdraw_start": lambda r: [*r.running_job(), 7],
     "job_save_cause": lambda r: [*r.running_job(), Cause(1)],
     "job_save_observations": lambda r: [*r.running_job(), [], {"step": 1}],

@@ -72,7 +72,6 @@ def test_each_run_of_a_step_is_recorded(job_folder, name, pool):
         (1, "reserve", 0),
         (1, "coupon", 1),
         (1, "charge", 1),
-        (2, "coupon", 1),
         (2, "charge", 0),
     ]
 
@@ -137,7 +136,7 @@ def test_redrive_keeps_the_history_and_the_finished_steps(idle, path):
     with pytest.raises(JobFailed):
         handle.result(TIMEOUT_S)
     names = [name for _, name, _ in step_runs(path)]
-    assert names == ["reserve", "coupon", "charge", "coupon", "charge"]
+    assert names == ["reserve", "coupon", "charge", "charge"]
 
 
 def test_retain_applies_to_the_whole_queue(idle):

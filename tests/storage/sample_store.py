@@ -21,6 +21,11 @@ RESERVED = 20_000
 DUMP = Path(__file__).with_name("version_1.sql")
 
 
+def version_of(path: Path) -> int:
+    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as connection:
+        return int(connection.execute("PRAGMA user_version").fetchone()[0])
+
+
 @dataclass
 class Sample:
     """An intact database image, its `rows` by table, and the pages of each row.

@@ -27,7 +27,7 @@ from embedq.storage.salvage import salvage
 from embedq.storage.sqlite import open_store
 from embedq.storage.staged import Part
 from tests.processes import TIMEOUT_S, kill
-from tests.storage.sample_store import DUMP
+from tests.storage.sample_store import DUMP, version_of
 
 
 @pytest.fixture
@@ -51,11 +51,6 @@ def contents(path: Path) -> dict[str, list[tuple]]:
             columns = ",".join(row[1] for row in first.execute(f"PRAGMA table_info({table})"))
             found[table] = connection.execute(f"SELECT {columns} FROM {table}").fetchall()
     return found
-
-
-def version_of(path: Path) -> int:
-    with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as connection:
-        return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
 def test_format_1_is_migrated_once_with_every_row(old: Path) -> None:

@@ -13,7 +13,7 @@ from tests.app.postgres_cluster import execute
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
 from tests.storage.postgres_layout import layout, removal
-from tests.storage.test_file_compatibility import version_of
+from tests.storage.sample_store import version_of
 
 with schema.empty_database(5) as fifth:
     ADDITIONS = schema.missing_additions(fifth)

@@ -193,9 +193,9 @@ def test_replayed_step_errors_are_grouped_by_their_message(broker, client):
         try:
             step.using(retry=RetryPolicy(1))("charge", charge, problem)
         except ValueError:
-            if current_job().attempt == 1:
-                raise Retry(0) from None
-            raise
+            if current_job().attempt > 1:
+                raise
+        raise Retry(0)
 
     fail_all(*[order.enqueue(each) for each in ("card declined", "no stock") * 2])
     groups = links(client.page("/dead"), "/dead/group")

@@ -165,7 +165,7 @@ def test_wait_that_has_lost_a_race_can_be_awaited_again(app, box):
     handle = job.enqueue()
     box.advance("50h")
     assert handle.signal("approved", 7)
-    assert handle.result() == [2, 7]
+    assert handle.result() == (2, 7)
 
 
 def test_branch_continues_while_another_one_waits(app, box):
@@ -225,7 +225,7 @@ def test_finally_and_except_base_exception_around_a_wait(app, box, has_tasks, sw
             log.append("finally")
         return await astep("after", after), log[-1]
 
-    assert job.enqueue().result() == [1, "finally"]
+    assert job.enqueue().result() == (1, "finally")
     assert log == ["except", "finally", "finally"]
 
 

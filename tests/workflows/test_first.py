@@ -110,7 +110,7 @@ def test_signal_can_be_awaited_again_after_a_timeout(app, box, name):
     handle = job.enqueue()
     box.advance("49.5h")
     assert handle.signal("stop", 1)
-    assert handle.result() == [2, "stop", 1]
+    assert handle.result() == (2, "stop", 1)
 
 
 def test_losing_signal_is_left_for_wait_for(app, box):

@@ -96,7 +96,7 @@ def test_polling_loop_can_reuse_the_name_of_its_step(app, box):
             sleep(f"pause-{n}", 60)
         return None
 
-    assert job.enqueue().result() == [4, [f"call {n} failed" for n in (1, 2, 3)]]
+    assert job.enqueue().result() == (4, [f"call {n} failed" for n in (1, 2, 3)])
 
 
 @pytest.mark.parametrize("how", ["raise", "from", "context"])
@@ -432,7 +432,7 @@ def test_id_is_kept_by_redrives_and_resolves_while_the_job_is_stored(app, box):
     box.advance("20d")
     assert app.get_job(ids[0]).signal("go", 1)
     box.advance("29d")
-    assert [app.get_job(each).result() for each in set(ids)] == [[3, 1]] * 3
+    assert [app.get_job(each).result() for each in set(ids)] == [(3, 1)] * 3
     assert seen == {ids[0]}
     box.advance("2d")
     with pytest.raises(JobNotFound):
@@ -742,7 +742,7 @@ def test_large_values_are_read_singly(app, box, monkeypatch):
     handle = job.enqueue()
     for text in texts:
         handle.signal(text, text)
-    assert handle.result() == [[text] * 3 for text in texts]
+    assert handle.result() == [(text,) * 3 for text in texts]
 
 
 @pytest.mark.parametrize("table", ["job_step", "job_step_error"])

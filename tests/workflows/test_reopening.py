@@ -86,7 +86,7 @@ def test_redrive_restarts_the_timeout_of_first(app, box):
     handle = failed(box, job.enqueue())
     assert redrive(app, box, handle).state == "suspended"
     handle.signal("b", 5)
-    assert handle.result() == ["b", 5]
+    assert handle.result() == ("b", 5)
 
 
 def test_redrive_keeps_the_successful_winner_of_first(app, box):

@@ -123,7 +123,7 @@ def test_results_outlive_the_children_and_expire_with_the_parent(app, box):
 
     handle = parent.enqueue()
     handle.signal("go", 1)
-    assert handle.result() == [[0.5], 1]
+    assert handle.result() == ([0.5], 1)
     box.advance("2h")
     for table in ("job_wait", "job_child", "job_signal"):
         assert (
@@ -168,7 +168,7 @@ def test_async_variants(app, box):
     handle = parent.enqueue()
     box.advance("2d")
     assert asyncio.run(handle.asignal("go", 7))
-    assert handle.result() == [[1.0, 0.5], 7]
+    assert handle.result() == ([1.0, 0.5], 7)
 
 
 def test_signal_is_typed_and_kept_until_the_wait(app, box):

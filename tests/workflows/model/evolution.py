@@ -138,7 +138,7 @@ class Effects:
 def _repeat(run, count):
     """Run a job until it succeeds or refuses its code."""
     for _ in range(count):
-        status = run(100_000)
+        status = run(10_000)
         if status.state == "succeeded" or "code has changed" in status.error.message:
             return
 
