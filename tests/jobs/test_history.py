@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from embedq import InvalidOption, JobFailed, RetryPolicy, astep, current_job, step
+from embedq import InvalidOption, JobFailed, Retry, RetryPolicy, astep, current_job, step
 from tests.jobs import deploy
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -49,7 +49,10 @@ async def aorder():
                 await asyncio.Event().wait()
 
             await astep("coupon", hang)
-    await astep("charge", acharge)
+    try:
+        await astep("charge", acharge)
+    except ZeroDivisionError as error:
+        raise Retry(reopen=["coupon"]) from error
 
 
 def exit_once():
@@ -72,6 +75,7 @@ def test_each_run_of_a_step_is_recorded(job_folder, name, pool):
         (1, "reserve", 0),
         (1, "coupon", 1),
         (1, "charge", 1),
+        *[(2, "coupon", 1)] * (name == "aorder"),  # it has reopened the step
         (2, "charge", 0),
     ]
 

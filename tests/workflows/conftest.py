@@ -3,6 +3,7 @@
 import pytest
 
 from embedq import Broker
+from embedq.jobs.workflows import task_scheduler, turns
 from embedq.testing import Sandbox
 from tests.jobs.conftest import job_folder, job_location  # noqa: F401
 
@@ -30,3 +31,10 @@ class Service:
         if self.calls <= self._failures:
             raise self._error(f"call {self.calls} failed")
         return self.calls
+
+
+@pytest.fixture
+def short_waits(monkeypatch):
+    """Shorten the real time for which a replay waits for a stored step."""
+    monkeypatch.setattr(turns, "UNREACHED_S", 0.01)
+    monkeypatch.setattr(task_scheduler, "_SANDBOX_S", 0.01)

@@ -12,6 +12,7 @@ from embedq import (
     Reject,
     Retry,
     RetryPolicy,
+    asleep,
     astep,
     current_job,
     sleep,
@@ -249,6 +250,27 @@ def test_later_calls_of_a_thread_pool_leave_a_failure_open(app, box):
         return [each.result() for each in futures]
 
     assert job.enqueue().result() == [2, 1]
+
+
+def test_error_that_was_stored_for_another_tasks_wait_is_retried(app, box):
+    """The first step has a name from changing data, so no later run reaches it."""
+    names, ship = ["order-1"], Service(1)
+
+    @app.job
+    async def job():
+        for name in names:
+            await astep(name, int)
+        outcomes = await asyncio.gather(
+            astep("ship", ship), asleep("pause", 60), return_exceptions=True
+        )
+        if isinstance(outcomes[0], Exception):
+            raise outcomes[0]
+
+    handle = job.enqueue()
+    box.run_until_idle()
+    names.clear()
+    handle.result()
+    assert ship.calls == 2
 
 
 def test_retry_reopens_nothing_from_before_a_cancellation(app, box):

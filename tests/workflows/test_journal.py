@@ -179,7 +179,7 @@ def test_step_that_the_job_has_cancelled_is_not_repeated(
     assert (handle.result(), calls) == ("wallet", [1])
 
 
-@pytest.mark.parametrize("fallback", ["none", "step", "gather"])
+@pytest.mark.parametrize("fallback", ["none", "step", "failed step", "gather"])
 def test_step_that_is_not_cancelled_again_runs_unless_the_job_has_acted(
     app, box, monkeypatch, fallback
 ):
@@ -200,6 +200,8 @@ def test_step_that_is_not_cancelled_again_runs_unless_the_job_has_acted(
         value = None if task.cancelled() else task.result()
         if value is None and fallback == "step":
             await embedq.astep("fallback", int)
+        if value is None and fallback == "failed step":
+            await embedq.astep("fallback", int, "x")
         if value is None and fallback == "gather":
             await embedq.agather("fallback", [child.call()])
         for name in ("first", "second"):

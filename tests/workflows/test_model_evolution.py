@@ -14,7 +14,7 @@ from tests.reliability.model_settings import LONG, silence  # noqa: F401
 from tests.workflows.model.evolution import explore
 
 
-@pytest.mark.usefixtures("sandbox_storage")
+@pytest.mark.usefixtures("sandbox_storage", "short_waits")
 @storages.parametrize("seed", range(3_000 if LONG else 60))
 def test_no_step_runs_twice_and_no_run_takes_another_branch(app, box, monkeypatch, seed):
     violations, versions = explore(seed, app, box, monkeypatch)
@@ -25,6 +25,7 @@ def test_no_step_runs_twice_and_no_run_takes_another_branch(app, box, monkeypatc
     ("owner", "method", "violation"),
     [(Journal, "note_handled", "after its fallback"), (Start, "check", "after it had finished")],
 )
+@pytest.mark.usefixtures("short_waits")
 def test_exploration_detects_a_missing_rule(path, monkeypatch, owner, method, violation):
     monkeypatch.setattr(owner, method, lambda *_, **__: None)
 

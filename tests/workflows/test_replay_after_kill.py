@@ -36,7 +36,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["", "processes=1"], ids=["thread", "process"])
+@pytest.mark.parametrize(
+    "options", ["", "pool='process', concurrency=1"], ids=["thread", "process"]
+)
 def test_killed_job_keeps_its_branch_and_notices_a_renamed_step(tmp_path, options):
     def run(name, *arguments):
         source = PROGRAM.replace("OPTIONS", options).replace("NAME", name)

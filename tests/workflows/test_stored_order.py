@@ -13,17 +13,11 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from embedq import JobFailed, RetryPolicy, asleep, astep, await_for, current_job, step
-from embedq.jobs.workflows import task_scheduler, thread_steps, turns
+from embedq.jobs.workflows import thread_steps, turns
 from embedq.jobs.workflows.journal import Journal
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 from tests.workflows.simulated_work import work_for
-
-
-@pytest.fixture
-def short_waits(monkeypatch):
-    monkeypatch.setattr(turns, "UNREACHED_S", 0.01)
-    monkeypatch.setattr(task_scheduler, "_SANDBOX_S", 0.01)
 
 
 async def order_of(*branches):
@@ -249,7 +243,7 @@ def test_replay_does_not_repeat_the_timers_of_a_heartbeat(app, box, beats):
 
         async def work():
             await has_beaten.wait()
-            await asyncio.sleep(0.001)
+            await work_for(0.001)
 
         task = asyncio.create_task(heartbeat())
         await astep("work", work)

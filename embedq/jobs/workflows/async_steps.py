@@ -223,7 +223,7 @@ class AsyncStepCall(StepCall):
             raise
         # The failure of another task, which has been reopened, can have caused the cancellation.
         is_reopened = journal.is_concurrent and bool(journal.reopened)
-        if not is_reopened and journal.has_later_effects(self._waits.used):
+        if not is_reopened and (stored.is_handled or journal.has_later_effects(self._waits.used)):
             refusal = UsageError(
                 f"the job cancelled step {self._name!r} in an earlier run and continued with "
                 f"other steps, but has not done so again within {seconds:.0f} s",

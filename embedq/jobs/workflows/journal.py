@@ -395,7 +395,10 @@ class Journal:
 
         `used` has the names of the steps and waits that this run has reached.
         """
-        has_acted = self.state.cleanup or not used.issuperset((*self.results, *self.waits))
+        # A journal without digests can lack the record that an error was handled.
+        may_be_handled = failure.is_handled or not self.state.code.python
+        has_unreached = not used.issuperset((*self.results, *self.waits))
+        has_acted = self.state.cleanup or (may_be_handled and has_unreached)
         may_be_renamed = hasattr(type(failure.error), UNDEFINED)
         return bool(has_acted) and (may_be_renamed or self._was_handled(failure))
 

@@ -170,6 +170,8 @@ def explore(seed, app, box, monkeypatch):
             deploy(rng.choice(versions))
     # The version that has run last must be able to finish the job.
     for source in reversed(versions):
+        if handle.status().state == "succeeded":
+            break
         deploy(source)
         _repeat(run, sum(map(len, program.scripts.values())) + 1)
     if handle.status().state != "succeeded":
