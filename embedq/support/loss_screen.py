@@ -11,7 +11,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum, auto
 from functools import lru_cache, partial, reduce
-from itertools import chain
+from itertools import chain, permutations
 from operator import attrgetter, iadd
 from typing import Any, Final, Literal, NamedTuple, get_args
 from uuid import UUID
@@ -19,7 +19,7 @@ from uuid import UUID
 import msgspec
 
 from embedq.support.losses import ARRAY_TYPES
-from embedq.support.pydantic_dump import may_lose_fields
+from embedq.support.pydantic_dump import may_lose_fields, names_by_key, reads_other_keys
 from embedq.support.roundtrip import BINARY_TYPES, has_named_zone
 from embedq.support.type_hints import (
     class_of,
@@ -145,7 +145,7 @@ class _AnnotationScreen(Screen):
         mappings = self._containers(Mapping)
         if len(records) + len(mappings) <= 1:
             return False
-        return bool(mappings) or not _are_tagged(records)
+        return bool(mappings) or not (_are_tagged(records) or _have_own_keys(records))
 
     def _containers(self, base: type) -> list[Any]:
         """Return the members that are a kind of `base`."""
@@ -210,6 +210,31 @@ def _are_tagged(records: list[Any]) -> bool:
             if len(set(tags)) == len(tags):
                 return True
     return False
+
+
+def _have_own_keys(records: list[Any]) -> bool:
+    """Return whether each model requires a key that the JSON of each other one lacks."""
+    if not all(map(_has_plain_keys, records)):
+        return False
+    return all(
+        any(
+            field.is_required()
+            for name, field in reader.model_fields.items()
+            if name not in writer.model_fields
+        )
+        for reader, writer in permutations(records, 2)
+    )
+
+
+def _has_plain_keys(cls: Any) -> bool:  # noqa: ANN401
+    """Return whether `cls` is a model that reads and writes only the names of its fields."""
+    return (
+        hasattr(cls, "model_fields")
+        and names_by_key(cls).keys() == cls.model_fields.keys()
+        and cls.model_config.get("extra") != "allow"
+        and not (cls.__pydantic_root_model__ or cls.model_computed_fields)
+        and not (cls.__pydantic_decorators__.model_serializers or reads_other_keys(cls))
+    )
 
 
 def screen_for(annotation: object, *, is_decoded: bool) -> Screen:

@@ -13,7 +13,12 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.support.pydantic_dump import excluded_fields, names_by_key, reads_other_keys
+from embedq.support.pydantic_dump import (
+    excluded_fields,
+    names_by_key,
+    reads_other_keys,
+    serialized_fields,
+)
 from embedq.support.roundtrip import (
     BINARY_TYPES,
     LostFieldError,
@@ -175,8 +180,9 @@ def _record_losses(sent: Any, received: Any, annotation: object, form: _Form) ->
     if found is None:
         return
     types, excluded = field_types(declared or cls) or {}, excluded_fields(sent)
+    serialized = serialized_fields(cls)
     for name, value in _fields(sent).items():
-        if name in excluded or value is msgspec.UNSET:
+        if name in excluded or value is msgspec.UNSET or (name in serialized and name in found):
             continue
         if name in found:
             yield from _under(f".{name}", _losses(value, found[name], types.get(name, Any), form))

@@ -27,6 +27,7 @@ DUMP_OPTIONS: Final[tuple[dict[str, bool], ...]] = (
     {"round_trip": True, "by_alias": False},
     {"round_trip": True, "by_alias": True},
 )
+_SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer")
 _MASK: Final = b"**********"
 #: The serializer of `Secret[T]`. In older pydantic versions it is a local function of this method.
 _SECRET_SERIALIZERS: Final = ("_serialize_secret", "Secret.__get_pydantic_core_schema__.")
@@ -77,6 +78,19 @@ def excluded_fields(record: object) -> set[str]:
         for name, field in getattr(type(record), "model_fields", {}).items()
         if field.exclude
         or ((omits := getattr(field, "exclude_if", None)) and omits(getattr(record, name, None)))
+    }
+
+
+def serialized_fields(cls: type) -> set[str]:
+    """Return the fields of a model whose JSON form the application's serializers decide."""
+    fields = getattr(cls, "model_fields", {})
+    decorators = getattr(getattr(cls, "__pydantic_decorators__", None), "field_serializers", {})
+    named = {name for each in decorators.values() for name in each.info.fields}
+    return {
+        name
+        for name, field in fields.items()
+        if not named.isdisjoint({name, "*"})
+        or any(type(each).__name__ in _SERIALIZERS for each in field.metadata)
     }
 
 

@@ -176,6 +176,20 @@ def test_body_of_a_subclass_is_checked_against_its_own_class(broker, type_):
     assert broker.queue("q", Crate).get(0).body == Crate(weight=3)
 
 
+def test_value_that_a_serializer_converts_is_accepted(broker):
+    class Report(pydantic.BaseModel):
+        digest: Annotated[Any, pydantic.PlainSerializer(bytes.hex)]
+        counts: dict
+
+        @pydantic.field_serializer("counts")
+        def with_text_keys(self, counts):
+            return {str(key): count for key, count in counts.items()}
+
+    queue = broker.queue("q", Report)
+    queue.put(Report(digest=b"x", counts={1: 2}))
+    assert queue.get().body == Report(digest="78", counts={"1": 2})
+
+
 def test_decimal_that_is_not_equal_to_itself_is_accepted(broker):
     queue = broker.queue("q", tuple[Decimal, Decimal, Box])
     queue.put((Decimal("NaN"), 1, {"label": "a"}))

@@ -2,10 +2,13 @@
 
 import json
 import logging
+from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
+from typing import Any
 from uuid import UUID
 
+import pydantic
 import pytest
 
 import embedq
@@ -125,15 +128,55 @@ def test_redaction_leaves_nothing_of_a_hidden_value(path):
             assert redactor.job(record).result == b'{"born":"[hidden]","id":"5"}'
 
 
-def test_enum_without_an_annotation_is_never_read_as_its_value(embedq_sandbox):
+def test_enum_without_an_annotation_is_read_as_its_value_like_other_classes(
+    embedq_sandbox, caplog
+):
     broker = Broker("app.db")
     handle = broker.job(lambda: [Color.RED], name="color").enqueue()
-    with pytest.raises(InvalidPayload, match="contains a Color"):
-        handle.result()
-    assert handle.status().result == ["red"]
+    assert handle.result() == ["red"]
+    assert "`-> list[tests.jobs.generated_values.Color]`" in caplog.text
     corrected = Broker("app.db")
     corrected.job(returning(list[Color]), name="color")
     assert corrected.get_job(handle.id).result() == [Color.RED]
+
+
+@dataclass
+class Receipt:
+    id: str
+    tags: list[str]
+    details: dict
+
+
+class Response(pydantic.BaseModel):
+    details: dict
+    seen: datetime | None = pydantic.Field(None, exclude=True)
+
+
+ID, AT = UUID(int=5), datetime(2027, 1, 5, tzinfo=BERLIN)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Receipt, Receipt(ID, {"a"}, {"b": ID}), Receipt(str(ID), ["a"], {"b": ID})),
+        (Receipt, Receipt("a", [], {1: ID}), Receipt("a", [], {1: ID})),
+        (list[datetime], {AT}, [AT]),
+        (tuple[datetime, str], (AT, AT), (AT, AT.isoformat())),
+        (dict[str, Any], {7: (ID,)}, {"7": (ID,)}),
+        (Response, Response(details={"tag": b"y"}), Response(details={"tag": b"y"})),
+        (Response, Response(details={}, seen=AT), Response(details={})),
+        (dict, Receipt(ID, [], {}), {"id": str(ID), "tags": [], "details": {}}),
+    ],
+)
+def test_stored_types_apply_only_where_the_annotation_allows_them(annotation, value, expected):
+    codec = result_codec(returning(annotation), is_job=True)
+    received = decode_result(codec, encode_result(codec, value, ""), "", str)
+    assert exact_form(received) == exact_form(expected)
+
+
+def test_annotation_that_is_added_later_decides_the_type():
+    codec = result_codec(returning(str), is_job=True)
+    assert decode_result(codec, encode_result(UNTYPED, ID, ""), "", str) == str(ID)
 
 
 def test_failure_handler_of_a_parent_receives_plain_json(embedq_sandbox):

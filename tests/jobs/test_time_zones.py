@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, tzinfo
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import pydantic
 import pytest
@@ -115,12 +115,30 @@ def test_zones_of_pytz_and_dateutil_arrive_as_zoneinfo(app):
         assert (received.tzinfo, received.isoformat()) == (BERLIN, value.isoformat())
 
 
-def test_zone_without_a_key_is_refused(app):
+def test_local_zone_of_dateutil_arrives_as_zoneinfo(app, monkeypatch):
+    local = pytest.importorskip("dateutil.tz").tzlocal()
+    monkeypatch.setenv("TZ", "Europe/Berlin")
+    monkeypatch.setattr(type(local), "utcoffset", lambda _, at: at and timedelta(hours=1))
+    assert app.job(week_later).enqueue(START.replace(tzinfo=local)).result() == WEEK_LATER
+
+
+@pytest.mark.parametrize("annotation", [datetime, object])
+def test_zone_without_a_key_is_refused_as_an_argument_and_an_offset_in_a_result(app, annotation):
+    def result() -> annotation:
+        return value
+
     value = START.replace(tzinfo=Seasonal())
     with pytest.raises(InvalidPayload, match="no IANA key"):
         app.job(week_later).enqueue(value)
-    with pytest.raises(InvalidPayload, match="no IANA key"):
-        app.job(lambda: value, name="result").enqueue().result()
+    assert app.job(result).enqueue().result().isoformat() == value.isoformat()
+
+
+def test_zone_that_a_validator_has_chosen_is_kept(app):
+    class InUTC(pydantic.BaseModel):
+        at: Annotated[datetime, pydantic.AfterValidator(lambda at: at.astimezone(UTC))]
+
+    received = echo_job(app, InUTC).enqueue({"at": START}).result()
+    assert received.at.isoformat() == "2027-03-25T08:00:00+00:00"
 
 
 def test_time_with_a_named_zone_is_refused_as_an_argument_and_kept_as_a_result(app):
@@ -143,7 +161,7 @@ def test_call_of_0_10_0_has_the_same_digest_and_keeps_its_offset(broker):
 @pytest.mark.parametrize("node", [b'"Mars/Olympus"', b'"../../etc/passwd"', b"[1e99,null]", b"{}"])
 def test_invalid_zone_of_another_producer_fails_the_call_once(broker, node):
     job = broker.job(week_later, name="later")
-    body = b'{"job":"later","args":["2027-03-25T09:00:00Z"],"zones":[[0,["datetime",%b,0]]]}'
+    body = b'{"job":"later","args":["2027-03-25T09:00:00Z"],"zones":[[0,["datetime",%b,0,0]]]}'
     handle = put_call(broker, job, body % node)
     with pytest.raises(JobFailed, match="InvalidPayload"):
         handle.result(TIMEOUT_S)

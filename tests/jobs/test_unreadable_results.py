@@ -14,7 +14,7 @@ import embedq
 import embedq.web
 from embedq import Broker, InvalidPayload, JobFailed
 from tests.cli.conftest import Command
-from tests.jobs.generated_values import BERLIN, Color
+from tests.jobs.generated_values import BERLIN
 from tests.processes import TIMEOUT_S
 from tests.web.api_harness import Api
 from tests.web.harness import TOKEN, Client
@@ -58,7 +58,6 @@ UNSTORABLE = {
 UNREADABLE = UNSTORABLE | {
     "mismatch": (str, None),
     "validator": (Fragile, fragile()),
-    "enum": (Any, Color.RED),
 }
 
 
@@ -128,11 +127,12 @@ def test_step_is_not_repeated_by_a_retry_or_a_redrive(embedq_sandbox, case, is_a
     order = aorder if is_async else lambda: repr(embedq.step("charge", function))
     handle = broker.job(order, name="order").enqueue()
     for _ in range(2):
-        with pytest.raises(JobFailed, match="InvalidPayload"):
+        with pytest.raises(JobFailed, match="InvalidPayload") as caught:
             handle.result()
+        assert ("`-> None`" in str(caught.value)) == (case in UNSTORABLE)
         assert handle.status().attempts == 1
         broker.queue("order").dead.redrive()
-    corrected = {"enum": (Color, repr(Color.RED)), "validator": (Any, "{'x': 1}")}
+    corrected = {"validator": (Any, "{'x': 1}")}
     function.__annotations__["return"], expected = corrected.get(case, (None, "None"))
     assert (handle.result(), runs) == (expected, [1])
 

@@ -547,7 +547,7 @@ def test_tasks_that_pause_equally_between_steps_are_not_reported(app, box):
 
 
 @pytest.mark.slow
-def test_polling_that_has_timed_out_times_out_again(app, box):
+def test_polling_that_a_replay_would_not_time_out_needs_an_operator(app, box):
     async def poll():
         await astep("first check", work_for, 1)
         await work_for(1.5)
@@ -568,7 +568,7 @@ def test_polling_that_has_timed_out_times_out_again(app, box):
         with pytest.raises(JobFailed, match="--accept-changes"):
             handle.result()
         app.jobs.redrive([handle.id], accept_changes=accept_changes)
-    assert handle.result() == "timeout"
+    assert handle.result() == "ready"
 
 
 def test_sleep_that_an_outcome_interrupts_is_not_reported(app, box):

@@ -1,13 +1,15 @@
-"""Report a record or named tuple in a result whose annotation does not name its class."""
+"""Report a record, enum or named tuple in a result whose annotation does not name its class."""
 
 from __future__ import annotations
 
 import inspect
 import logging
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Union
 
+from embedq.jobs.encoding.type_tree import TypeTree
 from embedq.jobs.encoding.value_codec import ValueCodec
 from embedq.support.imports import imported_module
 from embedq.support.roundtrip import children
@@ -19,7 +21,7 @@ _warned: Final[set[tuple[object, str]]] = set()
 
 
 def warn_of_lost_class(what: str, step: object, result: object, received: object) -> None:
-    """Log once for each function and class that a part of `result` arrives as a container."""
+    """Log once for each function and class that a part of `result` loses its class."""
     if (found := _find_loss(result, received)) is None:
         return
     function = step.func if isinstance(step, partial) else step
@@ -49,13 +51,20 @@ def warn_of_lost_class(what: str, step: object, result: object, received: object
 
 
 def _find_loss(sent: object, received: object) -> tuple[type, type] | None:
-    """Return the first class that arrives as a built-in container, and that container."""
+    """Return the first class that arrives as a built-in type, and that type."""
+    if (found := _find_container(sent, received)) is not None:
+        return found
+    lost = Counter(TypeTree(sent).enums) - Counter(TypeTree(received).enums)
+    return next(((type(each), type(each.value)) for each in lost), None)
+
+
+def _find_container(sent: object, received: object) -> tuple[type, type] | None:
     if (parts := children(sent)) is None:
         return None
     is_container = isinstance(sent, dict | list) or type(sent) is tuple
     if not is_container and type(received) in {dict, list, tuple}:
         return type(sent), type(received)
-    found = map(_find_loss, parts.values(), (children(received) or {}).values())
+    found = map(_find_container, parts.values(), (children(received) or {}).values())
     return next(filter(None, found), None)
 
 

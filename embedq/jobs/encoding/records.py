@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from embedq.support.pydantic_dump import excluded_fields
 from embedq.support.type_hints import field_names
 
 _field_names: Final = lru_cache(maxsize=512)(field_names)
@@ -18,13 +19,15 @@ def is_model(value: object) -> bool:
 
 
 def fields_of(value: Any) -> dict[str, object] | None:  # noqa: ANN401
-    """Return the fields of a record by name, or None for any other value."""
+    """Return the stored fields of a record by name, or None for any other value."""
     cls: Any = type(value)
     if (names := _field_names(cls)) is None:
         return None
     fields = {name: getattr(value, name, None) for name in names}
     if is_model(value):
         fields.update(value.model_extra or ())
+        for name in excluded_fields(value):
+            del fields[name]
     return fields
 
 

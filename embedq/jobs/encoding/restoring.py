@@ -1,23 +1,41 @@
 """Apply a type tree to a decoded value. See `type_tree` for the nodes.
 
-The annotation may have restored a part of the value, so only JSON forms are converted.
+The annotation may have restored a part of the value, so only JSON forms are converted, and only
+to a type that the annotation allows at their position.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import (
+    Callable,
+    Collection,
+    Hashable,
+    Iterable,
+    MutableSet,
+    Sequence,
+    Set as AbstractSet,
+)
 from datetime import datetime, time
 from decimal import Decimal
 from functools import partial
+from os import PathLike
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import msgspec
 
 from embedq.jobs.encoding.records import fields_of, set_field
 from embedq.jobs.encoding.type_tree import LEAVES, json_of
 from embedq.jobs.encoding.zones import in_zone
+from embedq.support.type_hints import (
+    class_of,
+    field_types,
+    item_type,
+    key_type,
+    plain_members,
+    tuple_length,
+)
 
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
     name: cls if issubclass(cls, PurePath | Decimal) else partial(msgspec.convert, type=cls)
@@ -29,70 +47,102 @@ _COLLECTIONS: Final[dict[str, type]] = {
     "set": set,
     "frozenset": frozenset,
 }
+_ABSTRACT: Final = (Hashable, Iterable, Collection, Sequence, AbstractSet, MutableSet, PathLike)
+_KEYS: Final = object()
 _MISMATCH: Final = "the stored types do not match the value"
-_JSON_TYPES: Final = (dict, list, str, int, float, bool, type(None))
 
 
-def restore(value: object, node: object, *, zones_only: bool = False) -> Any:  # noqa: ANN401
+def restore(value: object, node: object, annotation: object = NoReturn) -> Any:  # noqa: ANN401
     """Return `value` with the types of a tree, or raise ValueError. `value` may be modified.
 
-    With `zones_only`, no tree can make the value differ from its annotation.
+    Without an annotation, the tree changes only time zones.
     """
     try:
-        return _Restorer(converts=not zones_only).value(value, node)
+        return _Position(annotation).restore(value, node)
     except (TypeError, LookupError, ArithmeticError, RecursionError, msgspec.DecodeError) as error:
         raise ValueError(_MISMATCH) from error
 
 
-class _Restorer:
-    def __init__(self, *, converts: bool) -> None:
-        self._converts = converts
+class _Position:
+    """Restores the values that have one annotation. `NoReturn` allows no conversion."""
 
-    def value(self, value: Any, node: Any) -> object:  # noqa: ANN401, PLR0911
+    def __init__(self, annotation: object) -> None:
+        self._annotation = annotation
+        members = plain_members(annotation)
+        self._is_open = Any in members
+        self._is_uniform = self._is_open or annotation is NoReturn
+        self._classes = [each for each in map(class_of, members) if isinstance(each, type)]
+        #: Whether the annotation of an item depends on its key or index.
+        self._has_fields = any(field_types(each) or tuple_length(each) for each in members)
+        self._inner: dict[object, _Position] = {}
+
+    def _allows(self, cls: type) -> bool:
+        if self._is_open:
+            return True
+        # `issubclass` raises for a TypedDict or a protocol.
+        bases = (*cls.__mro__, *(each for each in _ABSTRACT if issubclass(cls, each)))
+        return any(each in bases for each in self._classes)
+
+    def _at(self, key: object) -> _Position:
+        """Return the position of a field or an item, or for `_KEYS` that of a dict's keys."""
+        if self._is_uniform:
+            return self
+        if not self._has_fields and key is not _KEYS:
+            key = None
+        if key not in self._inner:
+            own = self._annotation
+            self._inner[key] = _Position(key_type(own) if key is _KEYS else item_type(own, key))
+        return self._inner[key]
+
+    def restore(self, value: Any, node: Any) -> object:  # noqa: ANN401, PLR0911
         if node is None:
             return value
         if node == "bool":
-            return bool(value) if self._converts and type(value) is int else value
+            return bool(value) if type(value) is int and self._allows(bool) else value
         if type(node) is str:
-            return _PARSERS[node](value) if self._converts and type(value) is str else value
+            return self._leaf(value, node, value)
         kind = node[0]
         if kind in {"fields", "record"}:
             return self._fields(value, node[1], fills_dict=kind == "fields")
         if kind in _COLLECTIONS:
             return self._collection(value, _COLLECTIONS[kind], node[1])
         if kind in {"datetime", "time"}:
-            value = self.value(value, kind)
+            value = self._leaf(value, kind, value)
             return in_zone(value, *node[1:]) if isinstance(value, datetime | time) else value
         if kind == "dict":
             return self._dict(value, node[1], node[2])
-        if kind == "class":
-            if type(value) in _JSON_TYPES:
-                raise ValueError(f"it contains a {node[1]}, which the annotation does not specify")
-            return value
+        if kind == "copy":
+            return self._leaf(value, *node[1:])
         return self._key(value, node)
 
-    def _key(self, key: object, node: Any) -> object:  # noqa: ANN401
-        if self._converts and type(key) is str:
-            key = msgspec.json.decode(key) if node[0] == "key" else key[: -node[2]]
-        return self.value(key, node[1])
+    def _leaf(self, value: object, name: str, text: str) -> object:
+        return _PARSERS[name](text) if type(value) is str and self._allows(LEAVES[name]) else value
 
-    def _items(self, items: Collection[object], table: Any) -> Iterable[object]:  # noqa: ANN401
-        nodes, indexes = table
-        if not indexes:
-            node = nodes[0]
-            return items if node is None else [self.value(each, node) for each in items]
-        if len(indexes) != len(items):
-            raise ValueError(_MISMATCH)
-        pairs = zip(items, indexes, strict=True)
-        return [self.value(each, nodes[index]) for each, index in pairs]
+    def _key(self, key: object, node: Any) -> object:  # noqa: ANN401
+        if type(key) is not str:
+            return self.restore(key, node[1])
+        stored = msgspec.json.decode(key) if node[0] == "key" else key[: -node[2]]
+        restored = self.restore(stored, node[1])
+        return restored if type(restored) is not str and self._allows(type(restored)) else key
+
+    def restore_all(self, items: Collection[object], table: Any) -> Iterable[object]:  # noqa: ANN401
+        """Restore values at this position."""
+        if table[0][0] is None and not table[1]:
+            return items
+        return list(map(self.restore, items, _nodes(table, len(items))))
 
     def _collection(self, value: Any, stored: type, table: Any) -> object:  # noqa: ANN401
         if not isinstance(value, list | tuple | set | frozenset | deque):
             return value
         is_sorted = table[1] and stored in {set, frozenset}
-        items = self._items(sorted(value, key=json_of) if is_sorted else value, table)
+        items = sorted(value, key=json_of) if is_sorted else value
+        if isinstance(value, tuple) and self._has_fields:
+            pairs = enumerate(zip(items, _nodes(table, len(items)), strict=True))
+            items = [self._at(index).restore(*pair) for index, pair in pairs]
+        else:
+            items = self._at(0).restore_all(items, table)
         cls: Any = type(value)
-        if cls is list and self._converts:
+        if cls is list and self._allows(stored):
             return stored(items)
         if items is value:
             return value
@@ -102,8 +152,12 @@ class _Restorer:
 
     def _dict(self, value: object, keys: object, values: object) -> object:
         if isinstance(value, dict):
-            new_keys, new_values = self._items(value, keys), self._items(value.values(), values)
-            pairs = list(zip(new_keys, new_values, strict=True))
+            new_keys = self._at(_KEYS).restore_all(value, keys)
+            nodes = _nodes(values, len(value))
+            pairs = [
+                (new_key, self._at(key).restore(item, node))
+                for new_key, (key, item), node in zip(new_keys, value.items(), nodes, strict=True)
+            ]
             value.clear()  # in place, because it can be an instance of a subclass
             for key, item in pairs:
                 value[key] = item
@@ -113,9 +167,18 @@ class _Restorer:
         if isinstance(value, dict):
             for key, node in pairs if fills_dict else ():
                 if key in value:
-                    value[key] = self.value(value[key], node)
+                    value[key] = self._at(key).restore(value[key], node)
         elif (fields := fields_of(value)) is not None:
             for name, node in pairs:
-                if name in fields and (item := self.value(fields[name], node)) is not fields[name]:
-                    set_field(value, name, item)
+                item = fields.get(name)
+                if (restored := self._at(name).restore(item, node)) is not item:
+                    set_field(value, name, restored)
         return value
+
+
+def _nodes(table: Any, count: int) -> list[object]:  # noqa: ANN401
+    """Return the node of each item."""
+    nodes, indexes = table
+    if indexes and len(indexes) != count:
+        raise ValueError(_MISMATCH)
+    return [nodes[index] for index in indexes] or [nodes[0]] * count

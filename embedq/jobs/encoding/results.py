@@ -39,7 +39,11 @@ _MISMATCH: Final = (
 _CHANGED: Final = "the annotated type would omit, add or change a part of it"
 _UNSTORED_STEP_HINT: Final = (
     "to continue without the result, annotate the step's function with `-> None` and redrive the "
-    "job; to run the step again, make it return a JSON value such as an id, and rename it"
+    "job; to run the step again, make it return a JSON value such as an id, and use --reopen"
+)
+_UNREADABLE_STEP_HINT: Final = (
+    "make the return annotation of the step's function accept the stored result, for example with "
+    "a default for a new field; then redrive the job"
 )
 _encode = msgspec.json.Encoder().encode
 
@@ -114,13 +118,12 @@ def _encode_exactly(codec: ValueCodec, value: object, what: str) -> tuple[bytes,
     is_equal = False
     with suppress(Exception):  # the slower check below reports the reason
         json = UNTYPED.encode(value, what, exact=False)
-        is_equal = bool((received := codec.decode(json, what)) == value)
+        is_equal = bool(codec.decode(json, what) == value)
     if not is_equal:  # the annotation may still convert it without loss
         json = codec.encode(value, what)
-        received = codec.decode(json, what)
     types = codec.zones(value, json, what)
     if not codec.contents.is_json:  # for a reader that does not have the annotation
-        types = type_tree.TypeTree(_restore(received, types, what), "annotated").root
+        types = type_tree.TypeTree(_restore(codec, json, types, what), "annotated").root
     return json, None if types is None else Trailer(types)
 
 
@@ -130,7 +133,7 @@ def _encode_loosely(
     """Encode a value that the annotation accepts if the tree restores its `Any` parts."""
     with suppress(Exception, SystemExit):  # validators are application code
         json = codec.encode(value, what, exact=False)
-        received = _restore(codec.decode(json, what), tree.root, what)
+        received = _restore(codec, json, tree.root, what)
         if not tree.loses_zone(received):
             return json, Trailer(tree.root)
     return None
@@ -181,7 +184,7 @@ def _read(codec: ValueCodec, json: bytes, trailer: Trailer | None, what: str) ->
             is_marked = json.endswith(marked_json.MISMATCH_MARK)
             return _read_marked(codec, json, what) if is_marked else codec.decode(json, what)
         if trailer.form == "annotation":
-            return _restore(codec.decode(json, what), trailer.types, what)
+            return _restore(codec, json, trailer.types, what)
         return _read_unannotated(codec, json, trailer, what)
     except InvalidPayload as error:
         if trailer is not None or json.endswith(marked_json.MISMATCH_MARK):
@@ -191,9 +194,12 @@ def _read(codec: ValueCodec, json: bytes, trailer: Trailer | None, what: str) ->
         raise InvalidPayload(f"cannot decode {what}: {error!r}") from error
 
 
-def _restore(value: object, types: object, what: str) -> Any:  # noqa: ANN401
+def _restore(codec: ValueCodec, json: bytes, types: object, what: str) -> Any:  # noqa: ANN401
+    value = codec.decode(json, what)
+    if isinstance(codec, DeferredCodec) and types is not None and not is_json(value):
+        codec = codec.resolved
     try:
-        return value if types is None else restoring.restore(value, types)
+        return value if types is None else restoring.restore(value, types, codec.annotation)
     except ValueError as error:
         raise InvalidPayload(f"cannot decode {what}: {error}") from None
 
@@ -204,11 +210,13 @@ def _read_unannotated(codec: ValueCodec, json: bytes, trailer: Trailer, what: st
         with suppress(InvalidPayload):
             return _read_unannotated(codec.resolved, json, trailer, what)
     if not codec.is_typed:
-        return _restore(UNTYPED.decode(json, what), trailer.types, what)
+        return _restore(UNTYPED, json, trailer.types, what)
     what += _MISMATCH
     if trailer.form == "standard":
-        return _annotated(codec, _restore(UNTYPED.decode(json, what), trailer.types, what), what)
-    value = _restore(codec.decode(json, what), trailer.types, what)
+        return _annotated(codec, _restore(UNTYPED, json, trailer.types, what), what)
+    value = _restore(codec, json, trailer.types, what)
+    if is_json(value) and value == _restore(UNTYPED, json, trailer.types, what):
+        return value  # the annotation asks for the JSON form of the classes
     tree = type_tree.TypeTree(value)
     has_same_types = _encode(tree.root) == _encode(trailer.types)
     if has_same_types and _is_same_json(_encode_untyped(value, tree, None, what), json):
@@ -269,6 +277,6 @@ class StepCodec(ValueCodec):
         try:
             return _read(codec, json, trailer, what)
         except InvalidPayload as error:
-            if trailer and trailer.error is not None:
-                error.hint = _UNSTORED_STEP_HINT
+            is_unstored = trailer is not None and trailer.error is not None
+            error.hint = _UNSTORED_STEP_HINT if is_unstored else _UNREADABLE_STEP_HINT
             raise

@@ -6,8 +6,8 @@ A node of the tree is one of the following. It names no class that a reader woul
 | --- | --- |
 | None | JSON keeps it |
 | A key of `LEAVES` | That type, which JSON stores as a string |
-| `["datetime" or "time", zone, fold]` | See `zones.Zone` |
-| `["class", name]` | Only an annotation restores it. The name is for the error. |
+| `["datetime" or "time", zone, fold, offset]` | See `zones.Zone`. The offset is in seconds. |
+| `["copy", leaf, base64]` | Bytes in a model, whose configuration selects their JSON form |
 | `["list", "tuple", "set" or "frozenset", items]` | The items of a set are sorted by their JSON |
 | `["fields", [[key, node], ...]]` | A small dict with string keys |
 | `["record", [[field, node], ...]]` | A dataclass, struct or model |
@@ -22,6 +22,7 @@ item's node. `indexes` is empty if all items have the same node.
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from datetime import date, datetime, time, timedelta
@@ -36,7 +37,7 @@ from uuid import UUID
 import msgspec
 
 from embedq.jobs.encoding.records import fields_of, is_model
-from embedq.jobs.encoding.zones import zone_of
+from embedq.jobs.encoding.zones import NO_KEY, zone_of
 from embedq.payload import encode
 
 Node = str | tuple[Any, ...] | None
@@ -74,11 +75,12 @@ class TypeTree:
 
     Attributes:
         root: The node of the value.
-        has_classes: Whether it has a record or a "class" node.
+        has_classes: Whether it has a record, or an enum that differs from its JSON form.
         has_named_tuples: Whether it has an instance of a tuple subclass.
         needs_text_keys: Whether it must pass through `with_text_keys` before it is encoded.
         has_zones: Whether it has a datetime or time with a `zones.Zone`.
         moments: Its datetimes and times.
+        enums: Its members of enums that differ from their JSON form.
     """
 
     def __init__(self, value: object, scope: Scope = "all") -> None:
@@ -87,6 +89,7 @@ class TypeTree:
         self.has_classes = self.has_named_tuples = self.needs_text_keys = False
         self.has_zones = False
         self.moments: list[datetime | time] = []
+        self.enums: list[Enum] = []
         self.root = self._node(value)
 
     def _node(self, value: Any) -> Node:  # noqa: ANN401, PLR0911
@@ -106,21 +109,26 @@ class TypeTree:
         return None if self._scope == "zones" else self._leaf(value)
 
     def _moment(self, value: datetime | time) -> Node:
-        self.moments.append(value)
         name = "datetime" if isinstance(value, datetime) else "time"
-        if (zone := zone_of(value)) is not None or value.fold:
+        zone = zone_of(value)
+        # A result cannot be refused, because its function has run. JSON keeps the offset.
+        if zone == NO_KEY and self._scope == "all" and name == "datetime":
+            return name
+        self.moments.append(value)
+        if zone is not None or value.fold:
             self.has_zones = True
-            return name, zone, value.fold
+            return name, zone, value.fold, (value.utcoffset() or timedelta()).total_seconds()
         return None if self._scope == "zones" else name
 
-    def _leaf(self, value: object) -> Node:
+    def _leaf(self, value: Any) -> Node:  # noqa: ANN401
         name = next((name for cls, name in _LEAF_NAMES.items() if isinstance(value, cls)), None)
         # An enum that is also a string or a number equals its JSON form.
-        is_enum = isinstance(value, Enum) and not isinstance(value, str | int | float)
-        # The configuration of a model selects the JSON form of bytes.
-        if is_enum or (self._is_in_model and name in {"bytes", "bytearray"}):
+        if isinstance(value, Enum) and not isinstance(value, str | int | float):
             self.has_classes = True
-            return ("class", type(value).__qualname__) if self._scope == "all" else None
+            self.enums.append(value)
+            return None
+        if self._is_in_model and name in {"bytes", "bytearray"}:
+            return "copy", name, b64encode(value).decode()
         return name
 
     def _collection(self, value: Collection[object]) -> Node:
@@ -193,14 +201,13 @@ class TypeTree:
             return False
         before = Counter(map(_identity, self.moments))
         after = Counter(map(_identity, TypeTree(received, "zones").moments))
-        return bool(after - before) and any(zone is not None for _, zone in before - after)
+        changed = {local for local, _ in after - before}
+        return any(zone is not None and local in changed for local, zone in before - after)
 
 
 def _identity(value: datetime | time) -> tuple[object, object]:
-    if isinstance(value, time):
-        return value.replace(tzinfo=None), zone_of(value)
-    instant = value.replace(tzinfo=None) - datetime.min - (value.utcoffset() or timedelta())  # noqa: DTZ901
-    return instant, zone_of(value)
+    """Return the local time and the zone. A validator that converts a value changes both."""
+    return value.replace(tzinfo=None), zone_of(value)
 
 
 def _table(nodes: Iterable[Node]) -> _Table:

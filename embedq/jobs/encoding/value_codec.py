@@ -84,7 +84,7 @@ class ValueCodec:
             return None
         reason = "a datetime would arrive without its time zone"
         try:
-            received = restoring.restore(self.decode(data, what), tree.root, zones_only=True)
+            received = restoring.restore(self.decode(data, what), tree.root)
             if not tree.loses_zone(received):
                 return tree.root
         except ValueError as error:
@@ -139,7 +139,7 @@ class ValueCodec:
 def with_zones(value: object, zones: object, what: str) -> object:
     """Apply the result of `ValueCodec.zones` to a decoded argument, or raise InvalidPayload."""
     try:
-        return restoring.restore(value, zones, zones_only=True)
+        return restoring.restore(value, zones)
     except ValueError as error:
         raise InvalidPayload(f"cannot decode {what}: {error}") from None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from typing import Any, Final
@@ -10,7 +11,7 @@ from zoneinfo import ZoneInfo
 #: An IANA key, or the seconds and name of a fixed offset. None means that JSON keeps everything.
 Zone = str | tuple[float, str | None] | None
 #: The key of a zone that cannot be restored.
-_NO_KEY: Final = ""
+NO_KEY: Final = ""
 _MINUTE: Final = timedelta(minutes=1)
 
 
@@ -20,7 +21,7 @@ def zone_of(value: datetime | time) -> Zone:
     if zone is None or zone is UTC:
         return None
     if isinstance(zone, ZoneInfo):
-        return zone.key or _NO_KEY
+        return zone.key or NO_KEY
     offset = None
     with suppress(AttributeError, TypeError):  # a custom class may expect a datetime
         offset = zone.utcoffset(None)
@@ -35,14 +36,16 @@ def zone_of(value: datetime | time) -> Zone:
 def _key_of(zone: tzinfo) -> str:
     """Return the IANA key of a zone of pytz or dateutil."""
     key = getattr(zone, "zone", None) or getattr(zone, "_filename", None)
+    if type(zone).__name__ == "tzlocal":  # as in the responses of boto3
+        key = os.environ.get("TZ", "").lstrip(":") or os.path.realpath("/etc/localtime")
     if not isinstance(key, str):
-        return _NO_KEY
+        return NO_KEY
     with suppress(KeyError, ValueError, OSError):
         return ZoneInfo(key.rpartition("zoneinfo/")[2]).key
-    return _NO_KEY
+    return NO_KEY
 
 
-def in_zone(value: datetime | time, zone: Any, fold: int) -> datetime | time:  # noqa: ANN401
+def in_zone(value: datetime | time, zone: Any, fold: int, offset_s: float) -> datetime | time:  # noqa: ANN401
     """Return a decoded value in its stored zone. Raises ValueError if that is not available."""
     if zone is None:
         return value.replace(fold=fold)
@@ -54,8 +57,9 @@ def in_zone(value: datetime | time, zone: Any, fold: int) -> datetime | time:  #
         target = _load(zone)
     if isinstance(value, time):
         return value.replace(tzinfo=target, fold=fold)
-    if (stored := value.utcoffset()) is None:  # the value was edited
-        return value
+    stored = value.utcoffset()
+    if stored is None or abs(stored - timedelta(seconds=offset_s)) >= _MINUTE:
+        return value  # a validator has converted it, or it was edited
     for each in (fold, 1 - fold):  # pytz does not set `fold`
         local = value.replace(tzinfo=target, fold=each)
         if abs((local.utcoffset() or timedelta()) - stored) < _MINUTE:  # JSON rounds an offset
@@ -64,7 +68,7 @@ def in_zone(value: datetime | time, zone: Any, fold: int) -> datetime | time:  #
 
 
 def _load(key: str) -> ZoneInfo:
-    if key == _NO_KEY:
+    if key == NO_KEY:
         raise ValueError(
             "the tzinfo of a datetime or time has no IANA key; use a ZoneInfo or a fixed offset"
         )

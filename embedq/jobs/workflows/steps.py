@@ -213,10 +213,6 @@ class StepCall:
         try:
             return (codec or step_codec(self._function)).decode(data, self._what)
         except InvalidPayload as error:
-            error.hint = (
-                "make the return annotation of the step's function accept the stored result, for "
-                "example with a default for a new field; then redrive the job"
-            )
             self._waits.refuse(error)
 
     def _decode_error(self, stored: StepError) -> BaseException | None:
