@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from threading import current_thread, get_ident, main_thread
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
 from embedq.broker.delivery import CancelToken, Delivery
@@ -20,7 +20,6 @@ from embedq.errors import (
     EmbedqError,
     InvalidOption,
     StaleLease,
-    UsageError,
     invalid_value,
     short_repr,
 )
@@ -29,6 +28,7 @@ from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
 from embedq.jobs.encoding.values import step_codec
 from embedq.jobs.status import to_datetime
+from embedq.jobs.unknown_threads import check_thread
 from embedq.jobs.workflows.steps import MISSING, StepCall, check_result, replay_step
 from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
@@ -352,22 +352,10 @@ def _check_function(name: str, function: object) -> None:
         )
 
 
-def _check_thread(name: str) -> None:
-    """Refuse a step in a thread that a running job may have started."""
-    if not running_job.RUNNING_JOBS or current_thread() is main_thread():
-        return
-    if job_in(ENCLOSING_JOB) is None and not running_job.DIRECT_CALL.get():
-        raise UsageError(
-            f"step {name!r} cannot be stored, because thread {current_thread().name!r} does not "
-            "know which job it works for",
-            hint="get embedq.current_job().step in the job's own thread, and call it here",
-        )
-
-
 @contextmanager
 def _outside_a_job(context: JobContext, name: str) -> Iterator[None]:
     if context.job is _NO_JOB:
-        _check_thread(name)
+        check_thread(f"step {name!r}")
     used = context._used  # noqa: SLF001
     reserve_name(used, name)
     try:

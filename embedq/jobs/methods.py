@@ -6,13 +6,14 @@ import copy
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from types import MethodType
 from typing import Any, Self
 
 from embedq.errors import InvalidOption
 from embedq.jobs.direct_call import call_directly
 from embedq.jobs.job import AnyJob, C, Job, P, R
-from embedq.jobs.owners import Instance, traits_of
+from embedq.jobs.owners import Instance, describe, traits_of
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -88,7 +89,8 @@ def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
                 job.name,
             )
     index = functions.index(job.function)
-    job.codec.instance, job.codec.traits = index + 1, job.instances[index].traits
+    job.codec.instance = index + 1
+    job.codec.traits = partial(describe, job.instances, job.instances[index])
 
 
 def class_suffix(job: AnyJob, instance: int) -> str:

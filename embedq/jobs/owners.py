@@ -1,34 +1,43 @@
 """Select the object of a call whose job is a method of several objects.
 
-Their order of declaration can differ between processes, so a call stores checksums of its object's
-plain attributes. Some attributes, such as a process id, match in no other process.
+Their order of declaration can differ between processes, so a call stores *traits*: checksums
+of the plain attributes in which its object differs from the others. Some attributes, such as a
+process id, match in no other process, and others change in a deployment.
 """
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum
-from itertools import islice
+from itertools import chain, islice
 from pathlib import PurePath
 from types import FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from uuid import UUID
 from zlib import crc32
 
 _PLAIN: Final = (str, int, bytes, Enum, PurePath, UUID)
 _TRAITS_MAX: Final = 32
 _DEPTH: Final = 3
+#: The checksum of such an attribute would confirm a guess of its value.
+_GUESSABLE: Final = re.compile("passw|passphrase|pwd|secret", re.IGNORECASE)
 
 
-class Instance(NamedTuple):
+@dataclass(eq=False)
+class Instance:
     """One of the functions that share a job's name, and its traits when it was declared."""
 
     function: Callable[..., Any]
-    traits: list[int]
+    traits: frozenset[int]
+    #: The number of instances when `describe` was last called, and its result.
+    description: tuple[int, list[list[int]]] = (0, [])
 
 
-def traits_of(function: Callable[..., Any]) -> list[int]:
+def traits_of(function: Callable[..., Any]) -> frozenset[int]:
     """Return the checksums that describe the object of a method, or the closure of a wrapper."""
     owner = getattr(function, "__self__", None)
     if owner is None:
@@ -40,7 +49,7 @@ def traits_of(function: Callable[..., Any]) -> list[int]:
     texts = [*islice(_plain_values(owner), _TRAITS_MAX)]
     if cls is not dict:
         texts.append(cls.__qualname__)
-    return sorted({crc32(each.encode(errors="replace")) for each in texts})
+    return frozenset(crc32(each.encode(errors="replace")) for each in texts)
 
 
 def _plain_values(owner: object) -> Iterator[str]:
@@ -51,6 +60,7 @@ def _plain_values(owner: object) -> Iterator[str]:
             (f"{path}.{name}", value)
             for path, parent in level[:_TRAITS_MAX]
             for name, value in islice(_members(parent).items(), _TRAITS_MAX)
+            if not _GUESSABLE.search(str(name))
         ]
         yield from (
             f"{path}={value!r}" for path, value in level if issubclass(type(value), _PLAIN)
@@ -76,20 +86,42 @@ def _members(value: Any) -> Mapping[object, object]:  # noqa: ANN401
     return members
 
 
-def select(instances: Sequence[Instance], number: int, traits: list[int]) -> Instance | None:
-    """Return the instance that resembles a call's object most, or None if that is not declared.
+def _distinguishing(instances: Sequence[Instance]) -> dict[frozenset[int], frozenset[int]]:
+    """Map the traits of each object to those that only it, and the objects equal to it, have."""
+    distinct = dict.fromkeys(each.traits for each in instances)
+    counts = Counter(chain.from_iterable(distinct))
+    return {each: frozenset(t for t in each if counts[t] == 1) for each in distinct}
+
+
+def describe(instances: Sequence[Instance], instance: Instance) -> list[list[int]]:
+    """Return the traits that a call stores: those of its object, and some of other objects."""
+    if instance.description[0] != len(instances):
+        others = _distinguishing(instances)
+        own = others.pop(instance.traits) or instance.traits
+        some = islice(chain.from_iterable(others.values()), _TRAITS_MAX)
+        instance.description = (len(instances), [sorted(own), sorted(some)])
+    return instance.description[1]
+
+
+def select(instances: Sequence[Instance], number: int, traits: list[list[int]]) -> Instance | None:
+    """Return the instance of a call's object, or None if that is not declared or not certain.
 
     `number` is the position of the declaration in the producer. It decides among equal objects,
-    such as those of an application factory.
+    such as those of an application factory, and if no trait of the producer matches here.
     """
     numbered = instances[(number - 1) % len(instances)]
-    if not traits or numbered.traits == traits:
+    own, others = map(frozenset, [*traits, (), ()][:2])
+    is_certain = own <= numbered.traits and others and others.isdisjoint(numbered.traits)
+    if is_certain or not traits or numbered.traits == own:
         return numbered
-    shared = [len(set(traits).intersection(each.traits)) for each in instances]
-    best = [each for each, count in zip(instances, shared, strict=True) if count == max(shared)]
-    if best[0].traits == traits:
-        return best[0]
-    is_ambiguous = any(each.traits != best[0].traits for each in best)
-    # The only object of a job can have changed in a deployment.
-    lacks_objects = number > len(instances)
-    return None if is_ambiguous or lacks_objects else best[0]
+    unique = _distinguishing(instances)
+    matches = [each for each in unique if each == own] or [each for each in unique if own <= each]
+    if not matches:
+        matches = [each for each in unique if unique[each] & own]
+        if any(unique[each] & others for each in matches):
+            return None
+    if len(matches) == 1:
+        return next(each for each in (numbered, *instances) if each.traits == matches[0])
+    is_removed = any(each & others for each in unique)
+    is_one_of_several = not others and len(unique) > 1
+    return None if matches or is_removed or is_one_of_several else numbered

@@ -24,6 +24,7 @@ from embedq.errors import (
 from embedq.jobs.call import JobCall
 from embedq.jobs.context import CURRENT_JOB, current_job
 from embedq.jobs.encoding.values import ValueCodec, type_codec
+from embedq.jobs.unknown_threads import check_thread
 from embedq.jobs.workflows.call_digest import calls_differ, digest_calls, digest_to_store
 from embedq.jobs.workflows.children import checked_calls, child_results, stored_children
 from embedq.jobs.workflows.concurrency import finish_steps
@@ -348,7 +349,8 @@ def _continue_as(waits: Waits, call: JobCall[Any], *, is_main: bool) -> NoReturn
     if not is_main:  # the job's own task might never receive the exception
         waits.end_run(ending)
     waits.continuation = waits.continuation or ending
-    raise JobSuspended
+    waits.unwinding = JobSuspended()
+    raise waits.unwinding
 
 
 def patched(name: str) -> bool:
@@ -364,8 +366,10 @@ def patched(name: str) -> bool:
         False if the job had passed this point under other code, and True otherwise.
     """
     check_key(name, "patch name")
-    context = CURRENT_JOB.get()
-    return context is None or patch_applies(context.waits, name)
+    if (context := current_job()).id is None:
+        check_thread(f"the answer of patched({name!r})")
+        return True
+    return patch_applies(context.waits, name)
 
 
 @overload

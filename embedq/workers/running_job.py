@@ -32,7 +32,7 @@ CURRENT_JOB: Final[ContextVar[Any]] = ContextVar("embedq_job", default=None)
 #: The `JobContext` for the other code of an attempt: its hooks, and its steps in other threads.
 ENCLOSING_JOB: Final[ContextVar[Any]] = ContextVar("embedq_enclosing_job", default=None)
 #: The `JobContext` of each job function that runs in this process.
-RUNNING_JOBS: Final[set[object]] = set()
+RUNNING_JOBS: Final[set[RunningJob]] = set()
 #: Whether the application has called a job's function itself, instead of enqueueing the call.
 DIRECT_CALL: Final = ContextVar("embedq_direct_call", default=False)
 
@@ -49,15 +49,15 @@ def job_in(variable: ContextVar[J | None]) -> J | None:
     job = variable.get()
     if job is None or job.has_succeeded:
         return None
-    if _THREADS_INHERIT and threading.get_ident() not in job.threads and _is_inherited(variable):
+    if _THREADS_INHERIT and threading.get_ident() not in job.threads and is_inherited(variable):
         return None  # a pool's thread serves other jobs than the one that has started it
     return job
 
 
-def _is_inherited(variable: ContextVar[Any]) -> bool:
+def is_inherited(variable: ContextVar[Any]) -> bool:
     """Return whether a variable's value comes from the context with which this thread started."""
     initial = getattr(threading.current_thread(), "_context", None)
-    if initial is None or initial.get(variable) is not variable.get():
+    if not _THREADS_INHERIT or initial is None or initial.get(variable) is not variable.get():
         return False
     token = _PROBE.set(probe := object())
     is_initial = initial.get(_PROBE) is probe

@@ -59,8 +59,42 @@ def test_order_of_the_declarations_does_not_matter(path, declare, consumed):
         ("abc", "ca", ["a", None, "c"]),
         ("ab", "a", ["a", None]),
         ("aa", "a", ["a", "a"]),
+        ([(), "b"], ["b", ()], [[], "b"]),  # one object has no trait of its own
         ("a", "z", ["z"]),  # the only object has changed in a deployment
     ],
 )
 def test_call_whose_object_is_missing_is_not_run(path, produced, consumed, expected):
     assert outcomes(path, wrapper_for, produced, consumed) == expected
+
+
+class Tenant:
+    def __init__(self, description):
+        self.name, self.plan, self.quota = description.split()
+        self.region = "eu"
+
+    def charge(self) -> str:
+        return self.name
+
+
+@pytest.mark.parametrize(
+    ("produced", "consumed", "expected"),
+    [
+        (["a free 1", "b free 1"], ["a pro 9", "b free 1"], ["a", "b"]),
+        (["a free 1", "b pro 9"], ["b pro 9", "a pro 9"], ["a", "b"]),
+        (["a free 1", "b free 1"], ["b free 1"], [None, "b"]),
+        (["a free 1", "b free 1", "c free 1"], ["b free 1", "c free 1"], [None, "b", "c"]),
+        (["a free 1", "b pro 9"], ["b free 1", "a pro 9"], [None, None]),
+        (["x1 free 1", "x2 free 1"], ["x3 free 1", "x4 free 1"], ["x3", "x4"]),  # random names
+    ],
+)
+def test_changed_settings_never_select_another_tenant(path, produced, consumed, expected):
+    assert outcomes(path, lambda each: Tenant(each).charge, produced, consumed) == expected
+
+
+def test_call_has_no_checksum_of_a_password(path):
+    def body(password):
+        tenant = Tenant("a free 1")
+        tenant.password = password
+        return Broker(path).job(tenant.charge, name="charge").call().body
+
+    assert body("one") == body("other")

@@ -4,12 +4,25 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import Context, copy_context
+from queue import SimpleQueue
+from threading import Thread
 
 import pytest
 
-from embedq import Broker, JobFailed, RetryPolicy, UsageError, astep, current_job, sleep, step
+from embedq import (
+    Broker,
+    JobFailed,
+    RetryPolicy,
+    UsageError,
+    astep,
+    current_job,
+    patched,
+    sleep,
+    step,
+)
 from embedq.testing import Sandbox
 from embedq.workers.running_job import RUNNING_JOBS
+from tests.processes import TIMEOUT_S
 
 
 @pytest.fixture
@@ -74,9 +87,50 @@ async def async_total() -> int:
     return await asyncio.create_task(astep("one", int, 1)) + 2
 
 
+def in_request_thread(function):
+    """Call a function as a web server would, in an executor that no job refers to."""
+    results = []
+    thread = Thread(target=lambda: results.append(in_thread(function)))
+    thread.start()
+    thread.join()
+    return results[0]
+
+
 def test_direct_call_just_calls_its_steps_while_another_job_runs(broker, run):
     plain, coroutine = broker.job(total), broker.job(async_total)
-    assert run(lambda: [in_thread(plain), in_thread(lambda: asyncio.run(coroutine()))]) == [3, 3]
+    calls = [plain, lambda: asyncio.run(coroutine())]
+    assert run(lambda: [*map(in_request_thread, calls)]) == [3, 3]
+
+
+def test_direct_call_in_the_executor_of_a_job_is_refused(broker, run):
+    plain = broker.job(total)
+    with pytest.raises(JobFailed, match=r"current_job\(\)\.step"):
+        run(lambda: in_thread(plain))
+
+
+def test_patched_works_inside_the_step_method(run):
+    assert run(lambda: in_thread(current_job().step, "outer", patched, "new")) is True
+
+
+def test_patched_in_a_thread_without_a_job_is_refused(run):
+    with pytest.raises(JobFailed, match="does not know which job"):
+        run(lambda: in_thread(patched, "new"))
+
+
+def test_consumer_just_calls_its_steps_while_a_job_runs(broker):
+    queue, results = broker.queue("numbers"), SimpleQueue()
+
+    @queue.consumer
+    def consume(text: str):
+        results.put(step("parse", int, text))
+
+    @broker.job
+    def job() -> int:
+        queue.put("7")
+        return results.get(timeout=TIMEOUT_S)
+
+    with broker:
+        assert job.enqueue().result(TIMEOUT_S) == 7
 
 
 @pytest.mark.parametrize("has_hook", [False, True])

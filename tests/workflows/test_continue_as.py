@@ -173,3 +173,76 @@ def test_finally_blocks_of_an_async_job_run_before_it_continues(app, box, is_con
 
     job.enqueue(0).result()
     assert log == [0, 1, 2]
+
+
+def catching(log, then):
+    try:
+        then()
+    except BaseException:
+        step("refund", log.append, "refund")
+        raise
+
+
+def catching_all(log, then):
+    try:
+        then()
+    except:
+        step("refund", log.append, "refund")
+        raise
+
+
+def nested(log, then):
+    try:
+        try:
+            then()
+        except ValueError:
+            step("refund", log.append, "refund")
+        finally:
+            with contextlib.suppress(OSError):
+                step("unlock", log.append, "unlock")
+    except BaseException:
+        with contextlib.suppress(OSError):
+            step("refund", log.append, "refund")
+        raise
+
+
+def in_generator(log, then):
+    @contextlib.contextmanager
+    def lock():
+        try:
+            yield
+        finally:
+            step("unlock", log.append, "unlock")
+
+    with lock():
+        then()
+
+
+def in_exit_method(log, then):
+    with contextlib.ExitStack() as stack:
+        stack.push(lambda error, *_: error and step("refund", log.append, "refund"))
+        then()
+
+
+def continuing_job(app, block, log):
+    @app.job
+    def job(*, is_first: bool) -> None:
+        if is_first:
+            block(log, lambda: continue_as(job.call(is_first=False)))
+
+    return job.enqueue(is_first=True)
+
+
+@pytest.mark.parametrize(
+    ("block", "expected"),
+    [(catching, []), (catching_all, []), (nested, ["unlock"]), (in_generator, ["unlock"])],
+)
+def test_continuation_is_not_compensated_like_a_failure(app, box, block, expected):
+    continuing_job(app, block, log := []).result()
+    assert log == expected
+
+
+def test_step_in_an_exit_method_is_refused_after_continue_as(app, box):
+    with pytest.raises(JobFailed, match="call continue_as after the with block"):
+        continuing_job(app, in_exit_method, log := []).result()
+    assert log == []

@@ -1,6 +1,8 @@
 """A field that only has its default does not change the digest of a gather's calls."""
 
 import dataclasses
+from collections.abc import Sequence
+from decimal import Decimal
 from typing import NamedTuple
 
 import msgspec
@@ -69,6 +71,19 @@ def test_class_can_gain_an_optional_field(redeploy, monkeypatch, kind, has_secon
     if not has_second_digest:  # as in the stored data of 0.10.0
         monkeypatch.setattr(workflow, "digest_to_store", lambda digest, *_: digest)
     assert redeploy(record(kind, FIELDS), record(kind, FIELDS | {"lang": (str, "en")})) == [1]
+
+
+@pytest.mark.parametrize("kind", ["struct", "model", "dataclass"])
+@pytest.mark.parametrize("field", [(float, 0), (Decimal, 0), (Sequence[str], ())], ids=repr)
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_default_can_have_another_type_than_its_field(redeploy, kind, field):
+    assert redeploy(record(kind, FIELDS), record(kind, FIELDS | {"extra": field})) == [1]
+
+
+def test_field_can_precede_another_default_in_the_data_of_0_10_0(redeploy, monkeypatch):
+    monkeypatch.setattr(workflow, "digest_to_store", lambda digest, *_: digest)
+    fields = {"text": (str, ...), "lang": (str, "en"), "size": (int, 0)}
+    assert redeploy(record("model", FIELDS), record("model", fields)) == [1]
 
 
 @pytest.mark.parametrize("kind", KINDS[:-1])

@@ -49,7 +49,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     typed: list[int | str] | bool = False
     handles_failure: bool = False
     zones: list[tuple[int | str, Any]] = []
-    traits: list[int] = []
+    traits: list[list[int]] = []
     call_timeout: msgspec.Raw = JOB_TIMEOUT
 
 
@@ -95,7 +95,7 @@ class CallCodec:
         self._plan = lru_cache(maxsize=64)(self._make_plan)
         #: The fields of `Call` that identify the function together with its name.
         self.instance = 0
-        self.traits: list[int] = []
+        self.traits: Callable[[], list[list[int]]] = list
         self.imported_as = ""
         #: The name of the result in errors and warnings.
         self.result_name = f"the return value of job {name!r}"
@@ -204,7 +204,7 @@ class CallCodec:
                 self.instance,
                 self.imported_as,
                 handles_failure=True,
-                traits=self.traits,
+                traits=self.traits(),
             )
         )
 
@@ -223,7 +223,7 @@ class CallCodec:
                         kwargs,
                         self.instance,
                         self.imported_as,
-                        traits=self.traits,
+                        traits=self.traits(),
                     )
                 )
             except UnicodeEncodeError:
@@ -296,7 +296,7 @@ class CallCodec:
             offset,
             typed or False,
             zones=zones,
-            traits=self.traits,
+            traits=self.traits(),
         )
 
     def earlier_body(self, call: Call) -> bytes:

@@ -135,7 +135,7 @@ class _Position:
         if not isinstance(value, list | tuple | set | frozenset | deque):
             return value
         is_sorted = table[1] and stored in {set, frozenset}
-        items = sorted(value, key=json_of) if is_sorted else value
+        items: Any = sorted(value, key=json_of) if is_sorted else value
         if isinstance(value, tuple) and self._has_fields:
             pairs = enumerate(zip(items, _nodes(table, len(items)), strict=True))
             items = [self._at(index).restore(*pair) for index, pair in pairs]

@@ -11,15 +11,17 @@ from __future__ import annotations
 import inspect
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import chain, combinations, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
-from embedq.jobs.workflows.default_fields import without_defaults
+from embedq.jobs.workflows.default_fields import Omits, without_defaults
 from embedq.support.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
@@ -28,8 +30,11 @@ if TYPE_CHECKING:
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.
 _PARAMETERS_MAX: Final = 200
-#: Stored data up to 0.10.0 has no second digest. A class can have gained this many fields since.
-_APPENDED_FIELDS_MAX: Final = 3
+#: Stored data up to 0.10.0 has no second digest. Its classes can have gained this many fields.
+_ADDED_FIELDS_MAX: Final = 3
+#: Limits the search for those fields. It tries at least `_FORMS_MIN` combinations.
+_SEARCHED_CALLS_MAX: Final = 20_000
+_FORMS_MIN: Final = 10
 
 
 class _Argument(NamedTuple):
@@ -94,9 +99,11 @@ def _has_container(call: Call) -> bool:
 
 
 def _without_defaults(
-    bodies: Iterable[bytes], jobs: Mapping[str, AnyJob], last: int | None = None
+    bodies: Iterable[bytes], jobs: Mapping[str, AnyJob], omits: Omits = lambda *_: True
 ) -> list[bytes]:
-    return [without_defaults(jobs[each.job].codec, each, last) for each in map(parse_call, bodies)]
+    return [
+        without_defaults(jobs[each.job].codec, each, omits) for each in map(parse_call, bodies)
+    ]
 
 
 def _unordered(value: msgspec.Raw) -> bytes:
@@ -140,10 +147,17 @@ def calls_differ(
 
 def _other_forms(bodies: Sequence[bytes], jobs: Mapping[str, AnyJob]) -> Iterator[list[bytes]]:
     """Yield the bodies as other versions of their classes, or of embedq, have encoded them."""
-    yield _without_defaults(bodies, jobs)
+    fields: dict[tuple[type, str], bool] = {}
+    yield _without_defaults(bodies, jobs, lambda *field: fields.setdefault(field, True))
     yield [jobs[call.job].codec.earlier_body(call) for call in map(parse_call, bodies)]
-    for count in range(1, _APPENDED_FIELDS_MAX + 1):
-        yield _without_defaults(bodies, jobs, count)
+    sizes = range(1, _ADDED_FIELDS_MAX + 1)
+    added = chain.from_iterable(combinations(reversed(fields), size) for size in sizes)
+    for omitted in islice(added, max(_FORMS_MIN, _SEARCHED_CALLS_MAX // max(1, len(bodies)))):
+        yield _without_defaults(bodies, jobs, partial(_is_among, omitted))
+
+
+def _is_among(fields: Container[tuple[type, str]], cls: type, name: str) -> bool:
+    return (cls, name) in fields
 
 
 def _digests_differ(
