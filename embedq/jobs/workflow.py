@@ -346,7 +346,8 @@ def _continue_as(waits: Waits, call: JobCall[Any], *, is_main: bool) -> NoReturn
     journal.wait_count += 1
     if journal.state.cleanup == "continuation" and waits.cancellation is None:
         raise waits.cancelled()
-    if not is_main:  # the job's own task might never receive the exception
+    # The job's own task might never receive the exception, and a cancellation replays this call.
+    if not is_main or journal.is_cleanup_requested():
         waits.end_run(ending)
     waits.continuation = waits.continuation or ending
     waits.unwinding = JobSuspended()

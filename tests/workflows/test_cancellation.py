@@ -98,7 +98,11 @@ def test_current_or_next_wait_raises_and_the_job_compensates(app, box, wait, whe
         assert handle.cancel(cleanup=True)
     with pytest.raises(JobCancelled):
         handle.result()
-    assert log == ["release", "notify"]
+    # `continue_as` has run the `finally` block before these cancellations.
+    earlier = {"suspended": ["notify", "release", "notify"], "exiting": ["notify", "release"]}
+    assert log == (
+        earlier[when] if wait == "continue" and when in earlier else ["release", "notify"]
+    )
     assert [each.state for each in app.jobs.list()][:-1] == ["cancelled"] * (
         (wait, when) == ("gather", "suspended")
     )

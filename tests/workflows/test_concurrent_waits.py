@@ -383,7 +383,7 @@ def test_wait_that_is_cancelled_during_the_delivery_can_be_awaited_again(
 
     handle = job.enqueue()
     handle.signal("go", 7)
-    assert handle.result() == (7 if wait is await_for else ["go", 7])
+    assert handle.result() == (7 if wait is await_for else ("go", 7))
 
 
 @pytest.mark.parametrize("where", ["task", "body"])
