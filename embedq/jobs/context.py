@@ -29,6 +29,7 @@ from embedq.jobs.cleanup_poll import CleanupPoll
 from embedq.jobs.encoding.values import step_codec
 from embedq.jobs.status import to_datetime
 from embedq.jobs.unknown_threads import check_thread
+from embedq.jobs.workflows.origins import note_origin, on_call, on_read
 from embedq.jobs.workflows.steps import MISSING, StepCall, check_result, replay_step
 from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
@@ -88,6 +89,11 @@ class _LeaseCancelToken(CancelToken):
         while not self and (remaining := deadline - SystemClock.monotonic()) > 0:
             self._delivery.cancelled.wait(min(remaining, _LEASE_CHECK_S))
         return bool(self)
+
+
+def _note_origin(context: JobContext, name: object = None, *_: object) -> None:
+    if context._delivery is not None:  # noqa: SLF001
+        note_origin(context.waits, name)
 
 
 class JobContext:
@@ -274,11 +280,13 @@ class JobContext:
             return report()
         return await asyncio.shield(self.scheduler().call(report))
 
+    @on_read(_note_origin)
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `embedq.step`, but also usable from threads that the job starts."""
         with PreserveError(self._enclosing()):
             return cast("R", _step(self, None, name, function, args, kwargs))
 
+    @on_call(lambda args: _note_origin(*args))
     async def astep(
         self, name: str, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
@@ -500,8 +508,9 @@ def _async_configurable(plain: Callable[..., object]) -> AsyncStepFunction:
 
         return astep
 
-    vars(plain)["using"] = using
-    return cast("AsyncStepFunction", plain)
+    observed = on_call(lambda args: _note_origin(_step_context(), *args))(plain)
+    vars(observed)["using"] = using
+    return cast("AsyncStepFunction", observed)
 
 
 @_configurable

@@ -50,11 +50,25 @@ def is_task(future: object) -> TypeGuard[Task[Any]]:
 def tasks_with_contexts(loop: AbstractEventLoop) -> Iterator[tuple[Task[Any], Context]]:
     """Yield each unfinished task of a loop, and its context."""
     for task in asyncio.all_tasks(loop):
-        get_context = getattr(task, "get_context", None)  # it is new in Python 3.12
-        found = [get_context()] if get_context else gc.get_referents(task)
-        context = next((each for each in found if type(each) is Context), None)
-        if context is not None:
+        if (context := context_of(task)) is not None:
             yield task, context
+
+
+def context_of(task: Task[Any]) -> Context | None:
+    """Return the context in which a task runs."""
+    get_context = getattr(task, "get_context", None)  # it is new in Python 3.12
+    context = get_context() if get_context else getattr(task, "_context", None)
+    if isinstance(context, Context):
+        return context
+    # The contexts of its callbacks are among the referents too.
+    others = {id(each) for _, each in getattr(task, "_callbacks", None) or ()}
+    found = [each for each in gc.get_referents(task) if type(each) is Context]
+    return next((each for each in found if id(each) not in others), found[0] if found else None)
+
+
+def creation_context(future: Future[Any]) -> Context:
+    """Return a copy of the context in which `asyncio.wrap_future` has made a future."""
+    return next((each for _, each in getattr(future, "_callbacks", None) or ()), Context())
 
 
 def waiter(task: Task[Any]) -> Future[Any] | None:
@@ -104,6 +118,42 @@ def awaited_futures(future: Future[Any]) -> list[Future[Any]] | None:
         if module == _TASKS and asyncio.isfuture(inner := frame.f_locals.get("fut")):
             return [inner]  # `wait_for`
     return list(filter(None, [waiter(future)]))
+
+
+def awaiters(future: Future[Any], last: Task[Any] | None = None) -> list[Task[Any]]:
+    """Return the tasks that await a future, also indirectly, but not those that await `last`.
+
+    This is the inverse of `awaited_futures`. The nearest task is first.
+    """
+    found, seen = [future], {future}
+    for each in found:
+        for callback in () if each is last else _callbacks(each):
+            new = [woken for woken in _woken_by(callback) if woken not in seen]
+            seen.update(new)
+            found += new
+    return [each for each in found[1:] if is_task(each)]
+
+
+def _woken_by(callback: object) -> list[Future[Any]]:
+    """Return the futures or the task that one of asyncio's done callbacks completes or wakes."""
+    owner = getattr(callback, "__self__", None)
+    if is_task(owner):
+        return [owner]
+    function: Any = getattr(callback, "func", callback)
+    if getattr(function, "__module__", None) not in {_TASKS, _GROUPS}:
+        return []
+    values = [*getattr(callback, "args", ())]  # `wait_for`
+    values += (getattr(owner, name, None) for name in ("_on_completed_fut", "_done"))
+    for name in ("outer", "waiter", "done"):  # `gather` and `shield`, `wait`, `as_completed`
+        values += _enclosed([callback], function.__qualname__, name)
+    values += [each for value in values for each in list(getattr(value, "_getters", ()))]
+    return list(filter(asyncio.isfuture, values))
+
+
+def ends_loop(task: Task[Any]) -> bool:
+    """Return whether a task is the one for which `asyncio.run` runs its loop."""
+    names = (getattr(each, "__name__", None) for each in _callbacks(task))
+    return "_run_until_complete_cb" in names
 
 
 def _as_completed(task: Task[Any]) -> Iterator[dict[str, Any]]:
@@ -160,6 +210,17 @@ def _queued_calls() -> list[object]:
         if isinstance(pending := getattr(thread, "pending_work_items", None), dict):
             items += pending.copy().values()
     return [getattr(each, "future", None) for each in items]
+
+
+def unfinished_calls() -> list[object]:
+    """Return the futures of the calls that any executor has queued, or runs in a thread."""
+    calls = _queued_calls()  # a call that leaves the queue afterwards is found below
+    for innermost in sys._current_frames().values():  # noqa: SLF001
+        for frame, _ in traceback.walk_stack(innermost):
+            if _module(frame) in _EXECUTORS:
+                items = map(frame.f_locals.get, ("self", "work_item"))
+                calls += (getattr(each, "future", None) for each in items)
+    return calls
 
 
 def uses_subprocess_pipe(task: Task[Any]) -> bool:
@@ -242,8 +303,25 @@ def due(timer: Timer) -> float:
 
 def is_in_group(task: Task[Any]) -> bool:
     """Return whether a task belongs to an `asyncio.TaskGroup`."""
+    return _group(task) is not None
+
+
+def _group(task: Future[Any]) -> asyncio.TaskGroup | None:
     owners = (getattr(each, "__self__", None) for each in _callbacks(task))
-    return any(isinstance(each, asyncio.TaskGroup) for each in owners)
+    return next((each for each in owners if isinstance(each, asyncio.TaskGroup)), None)
+
+
+def group_parent(task: Future[Any]) -> Task[Any] | None:
+    """Return the task that has entered the `asyncio.TaskGroup` of another one, or None."""
+    return getattr(_group(task), "_parent_task", None)
+
+
+def failed_group_parent(task: Task[Any]) -> Task[Any] | None:
+    """Like `group_parent`, for a group that cancels a task or its awaiter after a failure."""
+    for each in (task, *awaiters(task)):
+        if getattr(_group(each), "_errors", None):
+            return group_parent(each)
+    return None
 
 
 def cancellation_targets(task: Task[Any]) -> list[Future[Any]]:

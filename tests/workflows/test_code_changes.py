@@ -4,7 +4,7 @@ import pytest
 
 import embedq
 from embedq import JobFailed
-from embedq.jobs.workflows import code_changes, starts
+from embedq.jobs.workflows import code_changes, concurrency, starts
 from embedq.jobs.workflows.code_digest import digest
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
@@ -28,6 +28,15 @@ SHAPES = {
     "async def job(): await pay(); await await_for('go')",
     "thread": 'async def pay(): await asyncio.to_thread(step, "charge", do, "charge")\n'
     "async def job(): await pay(); await await_for('go')",
+    "coroutine": f"def pay(): return a{CHARGE}\n"
+    "async def job(): await pay(); await await_for('go')",
+    "event loop": f"async def run(*args): await astep(*args)\n"
+    f"def pay(): asyncio.run(run{CHARGE[4:]})\ndef job(): pay(); wait_for('go')",
+    "pool": "from concurrent.futures import ThreadPoolExecutor as Pool\ndef pay():\n"
+    ' with Pool() as pool: pool.submit(current_job().step, "charge", do, "charge").result()\n'
+    "def job(): pay(); wait_for('go')",
+    "default": 'def pay(name="charge", do=do): step(name, do, "charge")\n'
+    "def job(): pay(); wait_for('go')",
 }
 
 
@@ -80,6 +89,43 @@ def test_change_in_another_module_counts_although_it_no_longer_calls_a_step(box,
     handle.signal("go")
     with pytest.raises(JobFailed, match="code has changed"):
         handle.result()
+
+
+def test_override_of_an_inherited_method_is_a_change(box, code):
+    old = f"class Flow:\n def pay(self): {CHARGE}\nclass Order(Flow): pass\n"
+    old += "def job(): Order().pay(); wait_for('go')"
+    new = old.replace(" pass", "\n def pay(self): step('pay', do, 'pay')")
+    with pytest.raises(JobFailed, match="code has changed"):
+        resume(box, code, old, new).result()
+
+
+def test_import_from_another_module_is_a_change(box, code):
+    code.module("cards", f"def pay(): {CHARGE}")
+    code.module("wallets", "def pay(): step('pay', do, 'pay')")
+    old = "from cards import pay\ndef job(): pay(); wait_for('go')"
+    with pytest.raises(JobFailed, match="code has changed"):
+        resume(box, code, old, old.replace("cards", "wallets")).result()
+
+
+def test_data_can_choose_another_method_with_the_same_name(box, code):
+    source = """
+        class Mail:
+            def send(self): step("mail", do, "mail")
+        class Text(Mail):
+            def send(self): step("text", do, "text")
+        def job(): (Text if sent else Mail)().send(); wait_for("go")
+    """
+    resume(box, code, source, source, sent=code.effects).result()
+    assert code.effects == ["mail", "text"]
+
+
+def test_refusal_ends_the_other_new_steps(box, code, caplog, monkeypatch):
+    monkeypatch.setattr(concurrency, "CONCURRENT_STEPS_S", 1)
+    old = "async def job():\n await asyncio.gather(*(astep(f'charge-{n}', int) for n in 'ab'))\n"
+    old += " await await_for('go')"
+    with pytest.raises(JobFailed, match="code has changed"):
+        resume(box, code, old, old.replace("charge", "pay")).result()
+    assert "still running" not in caplog.text
 
 
 def test_inserted_wait_is_a_dead_letter(box, code):
@@ -246,5 +292,9 @@ def test_digest_depends_only_on_what_a_function_does():
     source = "def f(x):\n class A: pass\n try: g(x in {'a', 'b'}, lambda: 1)\n except E: pass"
     moved = "\n\n" + source.replace("try: ", "try:\n\n  ").replace("'a', 'b'", "'b', 'a'")
     assert digest_of(source) == digest_of(moved)
+    call = "def f(x, y):\n for z in x: y = z; g(y, x, z)"
+    assert digest_of(call) == digest_of(
+        call.replace(", ", ",\n").replace(": y = z; ", ":\n  y = z\n  ")
+    )
     changes = [("'a'", "'c'"), ("1", "True"), ("g(", "h("), ("E:", "F:")]
     assert len({digest_of(source.replace(*each)) for each in [*changes, ("", "")]}) == 5

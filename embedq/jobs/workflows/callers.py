@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from embedq.support.imports import imported_module
@@ -15,11 +17,13 @@ from embedq.support.lazy_modules import lazy_module
 from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
 
 if TYPE_CHECKING:
-    from asyncio import Future, Task
+    from asyncio import AbstractEventLoop, Task
 
     from embedq.support import awaiting
 else:
     awaiting = lazy_module("embedq.support.awaiting", globals())
+
+T = TypeVar("T")
 
 #: The module that calls a job's function, and those that call a task.
 _DISPATCH: Final = "embedq.jobs.dispatch"
@@ -30,20 +34,24 @@ class Caller(NamedTuple):
     """The code that starts a step or wait.
 
     `owner` is its task, its thread or the future of its executor call. It is None for the job's
-    own thread or task. `frames` belong to the application.
+    own thread or task. The task of `asyncio.run` has the owner of its thread. `frames` belong to
+    the application, and `outer_frames` to the tasks that await the owner.
     """
 
     owner: Any
     frames: list[FrameType]
+    outer_frames: list[FrameType]
     #: Whether it runs in a thread other than the job's own and that of an event loop.
     is_thread: bool = False
+    #: An event loop that the application runs, and the code that does so.
+    loop: AbstractEventLoop | None = None
+    runner: Caller | None = None
 
-
-class Link(NamedTuple):
-    """The task that awaits a future, and the number of the scan that first found that future."""
-
-    parent: Task[Any]
-    scan: int
+    def get(self, variable: ContextVar[T | None]) -> T | None:
+        """Return the value of a context variable. A thread has that of the task that began it."""
+        if self.is_thread and is_asyncio_future(self.owner):
+            return awaiting.creation_context(self.owner).get(variable)
+        return variable.get()
 
 
 @cache
@@ -58,77 +66,105 @@ def module_kind(name: object) -> Literal["application", "library", "dispatch", "
     return "library" if is_library else "application"
 
 
+def is_asyncio_future(owner: object) -> bool:
+    """Return whether an owner is a task, or the future through which a task awaits a thread."""
+    return hasattr(owner, "get_loop")
+
+
+def application_frames(frame: FrameType | None) -> tuple[list[FrameType], FrameType | None]:
+    """Return the application's part of a stack, and the frame that calls the job or the task."""
+    frames = []
+    while frame is not None:
+        kind = module_kind(frame.f_globals.get("__name__"))
+        if kind == "application":
+            frames.append(frame)
+        elif kind != "library":
+            break
+        frame = frame.f_back
+    return frames, frame
+
+
+def _is_loop(frame: FrameType | None) -> bool:
+    return frame is not None and frame.f_globals.get("__name__") in _LOOP
+
+
 def _main_task() -> Task[Any] | None:
     return getattr(CURRENT_JOB.get() or ENCLOSING_JOB.get(), "task", None)
+
+
+def job_thread() -> int | None:
+    """Return the identifier of the thread that runs the job's function."""
+    job = CURRENT_JOB.get() or ENCLOSING_JOB.get()
+    return None if job is None else job.threads[0]
 
 
 class Callers:
     """Identifies the callers in one run."""
 
     def __init__(self) -> None:
-        #: How often the tasks were searched. One search finds all tasks that were created since.
-        self.scans = 0
-        self._links: WeakKeyDictionary[Future[Any], Link] | None = None
+        #: The tasks that have awaited an owner during any of its steps.
+        self._awaiters: WeakKeyDictionary[Any, list[Task[Any]]] = WeakKeyDictionary()
 
     def current(self) -> Caller:
         """Return the caller of the step or wait that is starting."""
-        frames, kind = [], "library"
-        frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
-        while frame is not None:
-            kind = module_kind(frame.f_globals.get("__name__"))
-            if kind == "application":
-                frames.append(frame)
-            elif kind != "library":
-                break
-            frame = frame.f_back
-        if kind == "dispatch":
-            return Caller(None, frames)
-        owner = _running_task() if kind == "loop" else _thread_owner()
-        for _, link in self.ancestors(owner):
-            frames += (
-                each
-                for each in awaiting.frames(link.parent)
-                if module_kind(each.f_globals.get("__name__")) == "application"
-            )
-        return Caller(owner, frames, is_thread=kind != "loop")
+        frames, base = application_frames(sys._getframe(1))  # noqa: SLF001
+        if not _is_loop(base):
+            return self._in_thread(frames, base)
+        import asyncio  # noqa: PLC0415  # lazy import
 
-    def ancestors(self, owner: Any) -> Iterator[tuple[Future[Any], Link]]:  # noqa: ANN401
-        """Yield the links from an owner to the outermost task that awaits it."""
-        if not hasattr(owner, "get_loop"):
-            return
-        if self._links is None:
-            self._links = WeakKeyDictionary()
-        if owner not in self._links:
-            self._scan(self._links, owner)
-        seen = set()
-        while owner not in seen and (link := self._links.get(owner)) is not None:
-            seen.add(owner)
-            yield owner, link
-            owner = link.parent
-
-    def _scan(self, links: WeakKeyDictionary[Future[Any], Link], owner: Future[Any]) -> None:
-        self.scans += 1
-        main, loop = _main_task(), owner.get_loop()
+        task, main, loop = asyncio.current_task(), _main_task(), asyncio.get_running_loop()
         if main is not None and main.get_loop() is loop:
-            roots = [main]
-        else:  # the job runs an event loop of its own
-            roots = [task for task, _ in awaiting.tasks_with_contexts(loop)]
-        remaining: list[tuple[Task[Any], Future[Any]]] = [(each, each) for each in roots]
-        seen: set[Future[Any]] = set(roots)
-        while remaining:
-            task, future = remaining.pop()
-            for child in awaiting.awaited_futures(future) or ():
-                links.setdefault(child, Link(task, self.scans))
-                if child not in seen and not child.done():
-                    seen.add(child)
-                    remaining.append((child if awaiting.is_task(child) else task, child))
+            owner = None if task is main else task
+            return Caller(owner, frames, self._awaiting_frames(owner))
+        below: list[FrameType] = []
+        while base is not None and _is_loop(base):
+            found, base = application_frames(base.f_back)
+            below += found
+        runner = self._in_thread(below, base)
+        outer = self._awaiting_frames(task) + below + runner.outer_frames
+        is_root = task is None or awaiting.ends_loop(task)
+        return Caller(runner.owner if is_root else task, frames, outer, False, loop, runner)
+
+    def _in_thread(self, frames: list[FrameType], base: FrameType | None) -> Caller:
+        if base is not None:
+            return Caller(None, frames, [])
+        owner = _thread_owner()
+        return Caller(owner, frames, self._awaiting_frames(owner), is_thread=True)
+
+    def _awaiting_frames(self, owner: Any) -> list[FrameType]:  # noqa: ANN401
+        if not is_asyncio_future(owner) or not (tasks := awaiting.awaiters(owner, _main_task())):
+            return []
+        self._awaiters[owner] = [*dict.fromkeys(tasks + self._awaiters.get(owner, []))]
+        return [
+            frame
+            for task in tasks
+            for frame in reversed(awaiting.frames(task))
+            if module_kind(frame.f_globals.get("__name__")) == "application"
+        ]
+
+    def with_awaiters(self, caller: Caller, action: Callable[[list[Task[Any]]], None]) -> None:
+        """Call `action` on the owner's event loop with the tasks that await it, nearest first."""
+        owner, main = caller.owner, _main_task()
+
+        def call() -> None:
+            found = awaiting.awaiters(owner, main) + self._awaiters.get(owner, [])
+            action([*dict.fromkeys(found)])
+
+        if not is_asyncio_future(owner):
+            action([])
+        elif awaiting.is_task(owner):
+            call()
+        else:  # this precedes the callback that completes the future
+            with suppress(RuntimeError):  # the loop is closed
+                owner.get_loop().call_soon_threadsafe(call)
 
 
-def _running_task() -> object:
-    import asyncio  # noqa: PLC0415  # lazy import
-
-    task = asyncio.current_task()
-    return None if task is _main_task() else task
+def run_in_contexts(tasks: Iterable[Task[Any]], function: Callable[[], object]) -> None:
+    """Call a function in the context of each suspended task, which its later tasks inherit."""
+    for task in tasks:
+        if (context := awaiting.context_of(task)) is not None:
+            with suppress(RuntimeError):  # the caller runs in that context
+                context.run(function)
 
 
 def _thread_owner() -> object:

@@ -7,12 +7,19 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import product
 from types import CodeType, FrameType, FunctionType
 from typing import Any, Final
 
 from embedq.jobs.workflows.callers import module_kind
-from embedq.jobs.workflows.code_digest import PYTHON, digest, loaded_digests, wrapped_functions
+from embedq.jobs.workflows.code_digest import (
+    PYTHON,
+    digest,
+    function_digest,
+    loaded_digests,
+    wrapped_functions,
+)
 from embedq.storage.read.journal import CodeDigest, StoredCode
 
 #: The module and the name under which the job's own function is stored. Both can change.
@@ -38,10 +45,10 @@ class CodeRecord:
         self._function = own = _application_function(function)
         self._stored = set(stored.functions if stored.python == PYTHON else ())
         #: The functions that this run has found among the callers, by the `id` of their code.
-        self._seen: dict[int, tuple[CodeType, CodeDigest]] = {}
+        self._seen: dict[int, tuple[CodeType, list[CodeDigest]]] = {}
         if own is not None:
-            found = CodeDigest(_OWN, _OWN, digest(own.__code__), is_named=True)
-            self._seen[id(own.__code__)] = (own.__code__, found)
+            found = CodeDigest(_OWN, _OWN, function_digest(own), is_named=True)
+            self._seen[id(own.__code__)] = (own.__code__, [found])
         self.is_changed = any(map(self._differs, self._stored))
         #: Whether the run has started with entries that other code may have written.
         self.has_other_entries = self.is_changed or (has_entries and not self._stored)
@@ -51,7 +58,7 @@ class CodeRecord:
     def _differs(self, stored: CodeDigest) -> bool:
         if stored.name == _OWN:
             own = self._function
-            return own is not None and digest(own.__code__) != stored.digest
+            return own is not None and function_digest(own) != stored.digest
         namespace = self._namespace(stored.module)
         if not stored.is_named or namespace is None:  # the job may import the module later
             return False
@@ -62,25 +69,49 @@ class CodeRecord:
             return None if self._function is None else self._function.__globals__
         return getattr(sys.modules.get(module), "__dict__", None)
 
-    def note(self, frames: Iterable[FrameType]) -> bool:
+    def note(self, frames: Sequence[FrameType]) -> bool:
         """Record the callers of a step or wait. Return whether all of them were stored."""
         is_stored = True
         for frame in frames:
             code = frame.f_code
             if id(code) not in self._seen:
-                self._seen[id(code)] = (code, self._describe(frame))
-                if self._replaces_stored(self._seen[id(code)][1]):
+                found = self._describe(frame)
+                self._seen[id(code)] = (code, [found, *self._aliases(frame, frames)])
+                if self._replaces_stored(found):
                     self.is_changed, self.has_other_entries, self.is_current = True, True, False
-            is_stored = is_stored and self._seen[id(code)][1] in self._stored
+            is_stored = is_stored and self._seen[id(code)][1][0] in self._stored
         return is_stored
 
     def _describe(self, frame: FrameType) -> CodeDigest:
         name, value = frame.f_code.co_qualname, digest(frame.f_code)
-        module = _OWN
-        if frame.f_globals is not self._namespace(_OWN):
-            module = str(frame.f_globals.get("__name__")).replace("__mp_main__", "__main__")
-        is_named = value in loaded_digests(self._namespace(module) or {}, name)
-        return CodeDigest(module, name, value, is_named)
+        module = self._module(frame.f_globals)
+        return self._look_up(module, name, value) or CodeDigest(module, name, value, False)
+
+    def _module(self, namespace: Mapping[str, Any]) -> str:
+        if namespace is self._namespace(_OWN):
+            return _OWN
+        return str(namespace.get("__name__")).replace("__mp_main__", "__main__")
+
+    def _look_up(self, module: str, name: str, code_digest: str) -> CodeDigest | None:
+        """Return the digest of the function with a name, if that has the given code."""
+        for full, code in loaded_digests(self._namespace(module) or {}, name).items():
+            if code == code_digest:
+                return CodeDigest(module, name, full, is_named=True)
+        return None
+
+    def _aliases(self, frame: FrameType, stack: Sequence[FrameType]) -> Iterator[CodeDigest]:
+        """Yield a function as the modules of a stack import it, and as its object inherits it."""
+        code = frame.f_code
+        names = {code.co_qualname}
+        modules = {self._module(each.f_globals) for each in stack} | {_OWN}
+        if code.co_argcount and code.co_varnames[0] in {"self", "cls"}:
+            receiver = frame.f_locals.get(code.co_varnames[0])
+            owner = receiver if isinstance(receiver, type) else type(receiver)
+            names.add(f"{owner.__qualname__}.{code.co_name}")
+            modules.add(self._module(self._namespace(owner.__module__) or {}))
+        for module, name in product(sorted(modules), sorted(names)):
+            if (found := self._look_up(module, name, digest(code))) is not None:
+                yield found
 
     def _replaces_stored(self, found: CodeDigest) -> bool:
         """Return whether a caller has the name of a stored function, but other code."""
@@ -95,7 +126,7 @@ class CodeRecord:
         return bool(digests) and found.digest not in digests
 
     def _all_seen(self) -> list[CodeDigest]:
-        return [found for _, found in list(self._seen.values())]
+        return [*dict.fromkeys(each for _, found in list(self._seen.values()) for each in found)]
 
     def unsaved(self) -> StoredCode | None:
         """Return the digests that the next entry of the journal adds to the stored ones."""

@@ -34,6 +34,8 @@ class Failure:
     is_replayed: bool = False
     #: Whether the code that received the error of a step has started another step or wait.
     is_handled: bool = False
+    #: Whether the job has cancelled the task of the step.
+    is_cancellation: bool = False
     #: The entry of a step's error, until it is stored.
     unsaved: StepError | None = None
     #: The steps that contain the step.

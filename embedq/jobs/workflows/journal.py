@@ -22,10 +22,11 @@ from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.failures import FORGOTTEN, Failure, among, related_errors
 from embedq.jobs.workflows.receipts import Receipts
 from embedq.jobs.workflows.replay import Replay
+from embedq.jobs.workflows.resumed import ResumedCallers
 from embedq.jobs.workflows.turns import Key, Turns
 from embedq.jobs.workflows.unreached import Unreached
 from embedq.storage import job_state_keys
-from embedq.storage.read.journal import Cause, StepError
+from embedq.storage.read.journal import Cause, StepError, StoredCode
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
 
@@ -94,8 +95,9 @@ class Journal:
             else:
                 replayed.append(error)
             self._last_numbers[error.name] = error.number
-        entries = (self.results, self.sleeps, self.waits, stored.errors)
-        self._length = self._stored_length = sum(map(len, entries))
+        self._length = self._stored_length = sum(
+            map(len, (self.results, self.sleeps, self.waits, stored.errors))
+        )
         self.replay = Replay(stored, self.errors, self.turns)
         #: How many steps, gathers, waits for signals and cancellations the run has reached.
         self.action_count = 0
@@ -111,11 +113,16 @@ class Journal:
         #: The failures of steps since the last wait that still have their exception.
         self._recent: list[tuple[Failure, object]] = []
         self.callers = Callers()
-        self.receipts = Receipts(self.callers, run.running)
+        self.receipts = Receipts(self.callers)
+        self.resumed = ResumedCallers(self.callers)
         self.code = CodeRecord(self.state.code, run.function, has_entries=stored.has_entries)
         self._has_entries, self._used = stored.has_entries, run.used
         #: The steps that have failed and the waits that were cancelled, whose names are free.
         self.left: set[str] = set()
+        #: The steps whose function this run has called, and that have no result.
+        self.unfinished: set[str] = set()
+        #: The keys of the answers of `patched` that this run has asked for or deleted.
+        self._patches: dict[str, Literal["asked", "deleted"]] = {}
 
     @property
     def is_plain(self) -> bool:
@@ -271,9 +278,10 @@ class Journal:
         kind: Literal["final", "caught"] = "final" if entry.state == "final" else "caught"
         failure = Failure(error, kind, step.name, entry.number, *self._counts(), is_replayed)
         failure.is_handled, failure.outer = entry.is_handled, step.outer
+        failure.is_cancellation = not isinstance(error, Exception)
         self.failures.append(failure)
         if not failure.is_handled:
-            self.receipts.add(failure, step)
+            self.receipts.add(failure)
         return failure
 
     def note_step_error(
@@ -438,8 +446,30 @@ class Journal:
         """The entries that the run has not reached. The first access asks the host."""
         delivery, used, left = self._delivery, self._used, self.left
         outline = call_store(delivery, delivery.backend.admin.job_outline, delivery.seq)
-        reopened = [*self.reopened, *self.state.code.reopened]
-        return Unreached(outline, reopened, lambda name: name in used or name in left)
+        reopened, skipped = [*self.reopened, *self.state.code.reopened], self.state.code.skipped
+        return Unreached(outline, reopened, {*skipped}, lambda name: name in used or name in left)
+
+    def save_unfinished(self, reopened: list[Failure]) -> None:
+        """Store the names of the steps that a failing attempt has started and not finished."""
+        if not (self._has_entries or self.has_grown or self._patches):
+            return  # changed code has nothing to contradict
+        unfinished = dict.fromkeys(self.unfinished.copy(), False)
+        for each in self.failures:
+            if each.name in unfinished and each.number:
+                unfinished[each.name] = not (each.is_handled or each.is_cancellation)
+        code = self.code.unsaved() or StoredCode()
+        final = [each.name for each in reopened if each.is_handled]
+        if final or not unfinished.items() <= self.state.code.unfinished.items():
+            code = replace(code, unfinished=unfinished, reopened=final)
+            write_fenced(
+                self._delivery, self._delivery.backend.admin.job_save_step_errors, [], code
+            )
+
+    def has_stopped_at(self, name: str) -> bool:
+        """Return whether a step runs again, after which no run of its caller has continued."""
+        code = self.state.code
+        is_replayed = name in self.results or bool(self.errors.get(name))
+        return code.unfinished.get(name, False) and not (is_replayed or name in code.reopened)
 
     def has_got_further(self, enclosing: Container[str]) -> bool:
         """Return whether an earlier run has continued beyond the caller's position."""
@@ -447,16 +477,33 @@ class Journal:
             return False
         return self.turns.has_stored_outcomes or self.unreached.has_latest(enclosing)
 
-    def adopt_code(self) -> None:
+    def adopt_code(self, enclosing: Container[str]) -> None:
         """Replace the stored digests with those of the loaded code."""
         with self._saving:
-            if not self.code.is_current:
-                save = self._delivery.backend.admin.job_replace_code
-                write_fenced(self._delivery, save, self.code.adopt())
+            if self.code.is_current:
+                return
+            stored, skipped = self.state.code, []
+            if self.code.is_changed or stored.is_accepted:
+                skipped = self.unreached.finished(enclosing)
+                self._forget_patches()
+            skipped += [name for name in stored.skipped if name not in self._used]
+            save = self._delivery.backend.admin.job_replace_code
+            write_fenced(self._delivery, save, replace(self.code.adopt(), skipped=skipped))
+
+    def _forget_patches(self) -> None:
+        """Delete the answers True for which other code, as after a rollback, has not asked."""
+        for key in _keys_with_prefix(self._notes, job_state_keys.patch("")):
+            if self._notes[key] and key not in self._patches:
+                self._patches[key] = "deleted"
+                del self._notes[key]
+                self.has_unsaved_notes = True
 
     def patch(self, name: str) -> bool | None:
         """Return the answer that `patched` has given for a name, or None."""
-        answer = self._notes.get(job_state_keys.patch(name))
+        if self._patches.get(key := job_state_keys.patch(name)) == "deleted":
+            self._note(key, 1)
+        self._patches[key] = "asked"
+        answer = self._notes.get(key)
         return None if answer is None else bool(answer)
 
     def note_patch(self, name: str, *, applies: bool) -> bool:

@@ -59,6 +59,7 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> bool
     repeated = [*journal.reopenable(open_causes), *asked]
     retried = [] if diverged else [each for each in repeated if each.unsaved is None]
     with suppress(EmbedqError):
+        journal.save_unfinished(asked)
         if journal.has_stored_failures:
             journal.save_cause([] if diverged else causes, retried, error)
     if diverged is not None:
@@ -121,6 +122,7 @@ def end_delivery(waits: Waits) -> None:
         waits.has_failed = True
         with suppress(EmbedqError):
             waits.journal.save_observations()
+            waits.journal.save_unfinished([])
             waits.journal.save_cause([], [], ending)
         if isinstance(ending, Reject):
             raise ending
@@ -170,6 +172,8 @@ def _suspend(waits: Waits, first: Opening) -> None:
     others = [each for each in waits.parked if each.request.name != first.request.name]
     # A backoff does not start the attempts again, so the job's retries still see new ones.
     is_wait = any(each.request.kind != "backoff" for each in (first, *others))
+    if is_wait and journal.resumed.steps and not (journal.is_concurrent or waits.running):
+        journal.adopt_code(())  # the next run could not tell that its steps are new
     journal.save_observations(with_attempts=is_wait)
     has_backoff = any(each.request.kind == "backoff" for each in (first, *others))
     save_suspension(delivery, journal.state, has_backoff=has_backoff)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from embedq.errors import UsageError
+from embedq.jobs.workflows.callers import Caller
 from embedq.jobs.workflows.concurrency import enclosing_steps, pauses_until
 from embedq.support.humanize import pluralize
 
@@ -23,6 +25,15 @@ def enclosing_names(waits: Waits) -> list[str]:
     return [each.name for each in enclosing_steps(waits.running)]
 
 
+def _note_code(waits: Waits, caller: Caller) -> bool:
+    """Record the code of a caller. Return whether all of it was stored."""
+    code = waits.journal.code
+    while waits.origins:
+        with suppress(IndexError):  # another thread has taken it
+            code.note(waits.origins.pop())
+    return code.note(caller.frames + caller.outer_frames)
+
+
 class Start:
     """A step or wait that the caller starts. The caller's journal must be loaded."""
 
@@ -35,7 +46,12 @@ class Start:
         self._is_thread = caller.is_thread
         if not is_sleep:
             journal.note_handled(journal.receipts.take(caller, {name, *enclosing}))
-        journal.code.note(caller.frames)
+        _note_code(waits, caller)
+        self._is_resumed = False
+        if not journal.code.is_current:
+            self._is_resumed = journal.resumed.includes(caller, enclosing)
+            if journal.has_stopped_at(name):
+                journal.resumed.add(caller, name)
         #: Whether the caller must call `check`, because other code may have written the journal.
         self.needs_check = not (journal.code.is_current or journal.has_entry(name))
 
@@ -43,6 +59,8 @@ class Start:
         """Return whether the step or wait cannot be a replacement for a finished one."""
         journal = self._waits.journal
         if not journal.code.is_changed or journal.unreached.is_known(self._name):
+            return True
+        if self._is_resumed or self._name in journal.state.code.unfinished:
             return True
         return not journal.unreached.finished(self._enclosing)
 
@@ -60,7 +78,7 @@ class Start:
         else:
             is_caught_up = not journal.has_got_further(self._enclosing)
         if is_caught_up:
-            journal.adopt_code()
+            journal.adopt_code(self._enclosing)
 
     def _error(self) -> UsageError:
         names = self._waits.journal.unreached.finished(self._enclosing)
@@ -80,7 +98,7 @@ def patch_applies(waits: Waits, name: str) -> bool:
     journal = waits.journal
     if (answer := journal.patch(name)) is None:
         # If the same code had passed this point, it would have stored an answer.
-        is_same_code = journal.code.note(journal.callers.current().frames)
+        is_same_code = _note_code(waits, journal.callers.current())
         is_same_code = is_same_code and not journal.code.has_other_entries
         is_new = is_same_code or not journal.has_got_further(enclosing_names(waits))
         answer = journal.note_patch(name, applies=is_new)

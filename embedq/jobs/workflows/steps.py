@@ -297,6 +297,7 @@ class StepCall:
         waits, delivery = self._waits, self._delivery
         backend = delivery.backend
         waits.journal.save_observations()
+        waits.journal.unfinished.add(self._name)
         if waits.has_history is not False:
             waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
             self._is_in_history = waits.has_history
@@ -417,6 +418,7 @@ class StepCall:
         if turn is not None:  # the job can cancel the call before its turn, and repeat it
             journal.results[self._name] = data
         journal.discard_nested_errors(self._running)
+        journal.unfinished.discard(self._name)
         journal.note_entries()
         return self._decode(data, codec)  # every attempt must see the same value
 

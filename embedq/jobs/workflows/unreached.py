@@ -8,15 +8,22 @@ from embedq.storage.read.outline import Outline
 
 
 class Unreached:
-    """Compares an outline with the progress of a run. `reopened` are names without an entry."""
+    """Compares an outline with the progress of a run.
+
+    `reopened` are names without an entry. The code no longer leads to the `skipped` entries.
+    """
 
     def __init__(
-        self, outline: Outline, reopened: list[str], is_reached: Callable[[str], bool]
+        self,
+        outline: Outline,
+        reopened: list[str],
+        skipped: Container[str],
+        is_reached: Callable[[str], bool],
     ) -> None:
         self._outline = outline
         self._is_reached = is_reached
         self._known = {*outline.parents, *outline.parents.values(), *reopened}
-        self._remaining = outline.finished
+        self._remaining = [name for name in outline.finished if name not in skipped]
 
     def is_known(self, name: str) -> bool:
         """Return whether an earlier run has started a step or wait."""

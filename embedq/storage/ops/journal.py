@@ -63,7 +63,7 @@ class HandleStepErrors(Op, msgspec.Struct):
 
 
 class SaveCode(Op, msgspec.Struct):
-    """Add digests to those of a job's code, or with `replaces` store only these."""
+    """Add digests and names to those of a job's code, or with `replaces` store only these."""
 
     seq: int
     code: StoredCode
@@ -73,9 +73,15 @@ class SaveCode(Op, msgspec.Struct):
         code = self.code
         if not self.replaces:
             stored = journal.get_state(tx.connection, self.seq).code
-            if stored.python == code.python:
-                functions = [*dict.fromkeys(stored.functions + code.functions)]
-                code = msgspec.structs.replace(stored, functions=functions)
+            python = code.python or stored.python
+            functions = stored.functions if stored.python == python else []
+            code = msgspec.structs.replace(
+                stored,
+                python=python,
+                functions=[*dict.fromkeys(functions + code.functions)],
+                reopened=[*dict.fromkeys(stored.reopened + code.reopened)],
+                unfinished=stored.unfinished | code.unfinished,
+            )
         set_state(tx.connection, self.seq, "code", msgspec.json.encode(code))
 
 

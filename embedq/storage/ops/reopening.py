@@ -63,13 +63,20 @@ def repeat_steps(db: Connection, seq: int, names: Collection[str]) -> None:
     """Delete the results of the finished steps among `names`, so that they run again."""
     if not names:
         return
-    for name in reopening.finished_steps(db, seq):
-        if name in names:
-            values = {"seq": seq, "name": name}
-            db.execute(_KEEP_TURN, values)
-            db.execute(_UNCOUNT_STEP, values)
-            db.execute(f"DELETE FROM job_step_error {_NAMED} AND state='retrying'", values)
-            db.execute(f"DELETE FROM job_step {_NAMED}", values)
+    repeated = [name for name in reopening.finished_steps(db, seq) if name in names]
+    for name in repeated:
+        values = {"seq": seq, "name": name}
+        db.execute(_KEEP_TURN, values)
+        db.execute(_UNCOUNT_STEP, values)
+        db.execute(f"DELETE FROM job_step_error {_NAMED} AND state='retrying'", values)
+        db.execute(f"DELETE FROM job_step {_NAMED}", values)
+    if repeated:
+        _save_reopened(db, seq, journal.get_state(db, seq).code, repeated)
+
+
+def _save_reopened(db: Connection, seq: int, code: journal.StoredCode, names: list[str]) -> None:
+    code = msgspec.structs.replace(code, reopened=[*dict.fromkeys(code.reopened + names)])
+    set_state(db, seq, "code", msgspec.json.encode(code))
 
 
 def redrive_journal(
@@ -91,10 +98,9 @@ def redrive_journal(
         db.execute(_REPEAT if each.kind == "gather" else _DELETE, (each.id,))
     code = journal.get_state(db, seq).code
     if accepts_changes:
-        code = journal.StoredCode(is_accepted=True)
+        code = msgspec.structs.replace(code, python="", functions=[], is_accepted=True)
     deleted = [each.name for each in waits if each.kind != "gather"]
-    code = msgspec.structs.replace(code, reopened=[*dict.fromkeys(code.reopened + deleted)])
-    set_state(db, seq, "code", msgspec.json.encode(code))
+    _save_reopened(db, seq, code, deleted + [name for name, _ in steps if name in names])
     for step in steps:
         db.execute(
             "UPDATE job_step_error SET state='discarded' WHERE seq=? AND name=? AND number=?",

@@ -89,8 +89,12 @@ class StoredCode(msgspec.Struct, frozen=True, omit_defaults=True):
     functions: list[CodeDigest] = []
     #: Whether a redrive has removed the digests, to accept a change of the code.
     is_accepted: bool = False
-    #: The waits whose rows a redrive has deleted since.
+    #: The finished steps, final failures and waits that have been reopened since.
     reopened: list[str] = []
+    #: The steps that had no result when an attempt failed, and whether each stopped its caller.
+    unfinished: dict[str, bool] = {}
+    #: The finished entries that the code no longer leads to.
+    skipped: list[str] = []
 
 
 class Cause(msgspec.Struct, frozen=True):
