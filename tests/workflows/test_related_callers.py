@@ -184,9 +184,11 @@ def test_cancellation_by_a_group_is_final_only_with_its_cause(app, box, is_in_ta
 def test_cost_of_relating_tasks_is_linear(app, box, work):
     files, calls = ("callers.py", "receipts.py", "awaiting.py", "concurrency.py"), []
 
+    origins = ("starts.py", "journal.py", "job_tasks.py")
+
     def count(frame, event, _):
         if event == "call" and frame.f_code.co_filename.endswith(files):
-            while frame and not frame.f_code.co_filename.endswith(("starts.py", "journal.py")):
+            while frame and not frame.f_code.co_filename.endswith(origins):
                 frame = frame.f_back
             calls[-1] += frame is not None
 

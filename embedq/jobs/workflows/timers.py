@@ -29,6 +29,8 @@ _TICK_S: Final = time.get_clock_info("monotonic").resolution
 _RESOLUTION_S: Final = _TICK_S + 0.001
 #: How often the only task of a job is examined while it runs steps.
 _INTERVAL_S: Final = 0.005
+#: A job with more tasks searches for new ones less often, so that the cost stays linear.
+_TASKS_PER_START: Final = 16
 
 
 class Timers:
@@ -48,7 +50,7 @@ class Timers:
     ) -> None:
         self._gate = gate
         self._other_tasks = other_tasks
-        self._has_new_start = False
+        self._starts_until_scan = 1
         self._loop = main.get_loop()
         self._in_steps = in_steps
         self._on_change = on_change
@@ -78,7 +80,7 @@ class Timers:
 
     def note_start(self, name: str, *, is_wait: bool = False) -> None:
         """Record the start of a step or wait. A wait that is awaited again has already started."""
-        self._has_new_start = True
+        self._starts_until_scan -= 1
         if not (is_wait and name in self._at_start):
             self._at_start[name] = self._expired
 
@@ -196,9 +198,10 @@ class Timers:
         self.update_soon()
 
     def _watch_new_tasks(self) -> None:
-        if self._has_new_start:
-            self._has_new_start = False
-            new = set(self._other_tasks()).difference(self._seen, self._heartbeats, self._changed)
+        if self._starts_until_scan <= 0:
+            tasks = set(self._other_tasks())
+            self._starts_until_scan = 1 + len(tasks) // _TASKS_PER_START
+            new = tasks.difference(self._seen, self._heartbeats, self._changed)
             self._watch(new)
             self._background.update(dict.fromkeys(new, 0))
 
