@@ -127,7 +127,7 @@ def check_on_pool(pool, programs, directory):
 
 def suspend(release, seeds, directory):
     """Run programs until they wait for their later signals. A process of `release` calls it."""
-    broker, _ = deploy(jobs.declare, "async", {})
+    broker, _ = deploy(jobs.declare, "async")
     with broker:
         workflows = start(broker, [generate(seed, release) for seed in seeds], Path(directory))
         broker.join(TIMEOUT_S)
