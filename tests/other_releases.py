@@ -79,6 +79,12 @@ def _application(release, env, folder):
 
 
 @pytest.fixture
+def location(request, storage, path):
+    """The path or URL of a store that does not exist yet, so that any release can create it."""
+    return request.getfixturevalue("postgres_url") if storage.is_postgres else path
+
+
+@pytest.fixture
 def application(release_envs, tmp_path):
     """Starts an `Application` of a release, with an unopened broker."""
     with ExitStack() as stack:

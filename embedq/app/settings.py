@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, Final, Literal, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from embedq.access.location import Location, locate
 from embedq.broker.redaction import Patterns, Redact
@@ -24,8 +24,13 @@ from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
 from embedq.support.database_url import without_credentials
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.log_levels import OFF, parse_log_level
-from embedq.support.textfile import expand_path, parse_file, read_text
+
+if TYPE_CHECKING:
+    from embedq.support import textfile
+else:
+    textfile = lazy_module("embedq.support.textfile", globals())
 
 Durability = Literal["full", "normal"]
 Role = Literal["auto", "host", "client"]
@@ -150,7 +155,7 @@ def expand_home(path: str, label: str) -> str:
     portable = path.replace(os.sep, "/")
     if not (portable.startswith(("~", "$")) and _SHELL_PREFIX.match(portable)):
         return path
-    expanded = str(expand_path(portable))
+    expanded = str(textfile.expand_path(portable))
     if _SHELL_PREFIX.match(expanded.replace(os.sep, "/")):
         raise InvalidOption(
             f"cannot expand {portable.partition('/')[0]!r} in {label}: {path!r}",
@@ -455,7 +460,7 @@ def _check_readable(folder: Path) -> None:
     """Raise InvalidOption if the nearest pyproject.toml was skipped for lack of permission."""
     for parent in (folder, *folder.parents):
         if os.path.isfile(path := parent / "pyproject.toml"):  # noqa: PTH113 - never raises
-            read_text(path, "project file")
+            textfile.read_text(path, "project file")
             return
 
 
@@ -473,7 +478,7 @@ def _find_pyproject(folder: Path) -> tuple[Path | None, Mapping[str, object]]:
         path = parent / "pyproject.toml"
         if not (os.access(path, os.R_OK) and path.is_file()):
             continue
-        tools = parse_file(path, "project file", _parse_toml).get("tool", {})
+        tools = textfile.parse_file(path, "project file", _parse_toml).get("tool", {})
         table = tools.get("embedq", {}) if isinstance(tools, dict) else None
         if not isinstance(table, dict):
             raise InvalidOption(f"{TABLE} in {path} must be a table")

@@ -26,7 +26,7 @@ from embedq.errors import (
 from embedq.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.cleanup_poll import CleanupPoll
-from embedq.jobs.encoding.values import step_codec
+from embedq.jobs.encoding.step_codecs import step_codec
 from embedq.jobs.status import to_datetime
 from embedq.jobs.unknown_threads import check_thread
 from embedq.jobs.workflows.origins import note_origin, on_call, on_read

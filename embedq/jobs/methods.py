@@ -8,12 +8,17 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MethodType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from embedq.errors import InvalidOption
-from embedq.jobs.direct_call import call_directly
 from embedq.jobs.job import AnyJob, C, Job, P, R
-from embedq.jobs.owners import Instance, describe, traits_of
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.jobs import direct_call, owners
+else:
+    owners = lazy_module("embedq.jobs.owners", globals())
+    direct_call = lazy_module("embedq.jobs.direct_call", globals())
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -39,7 +44,7 @@ class MethodJob(Job[P, C, R]):
             and not self._accepts(None, *args, **kwargs)
         ):
             function = function.__func__
-        return call_directly(function, args, kwargs)
+        return direct_call.call_directly(function, args, kwargs)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Refuse a call whose first argument would become `self` by mistake."""
@@ -79,7 +84,7 @@ def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
     functions = [each.function for each in job.instances]
     if job.function not in functions:
         functions.append(job.function)
-        job.instances.append(Instance(job.function, traits_of(job.function)))
+        job.instances.append(owners.Instance(job.function, owners.traits_of(job.function)))
         if len(functions) == 2:  # noqa: PLR2004
             _log.warning(
                 "job %r is declared for several objects. They share the options of the last "
@@ -90,7 +95,7 @@ def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
             )
     index = functions.index(job.function)
     job.codec.instance = index + 1
-    job.codec.traits = partial(describe, job.instances, job.instances[index])
+    job.codec.traits = partial(owners.describe, job.instances, job.instances[index])
 
 
 def class_suffix(job: AnyJob, instance: int) -> str:

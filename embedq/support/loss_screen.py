@@ -7,20 +7,18 @@ all values at one position of an annotation together, across bodies, so that its
 import os
 import types
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
+from datetime import time
 from enum import Enum, IntEnum, auto
 from functools import lru_cache, partial, reduce
 from itertools import chain, permutations
 from operator import attrgetter, iadd
 from typing import Any, Final, Literal, NamedTuple, get_args
-from uuid import UUID
 
 import msgspec
 
 from embedq.support.losses import ARRAY_TYPES
 from embedq.support.pydantic_dump import may_lose_fields, names_by_key, reads_other_keys
-from embedq.support.roundtrip import BINARY_TYPES, has_named_zone
+from embedq.support.roundtrip import BINARY_TYPES, SCALARS, has_named_zone
 from embedq.support.type_hints import (
     class_of,
     field_names,
@@ -34,11 +32,6 @@ from embedq.support.type_hints import (
 )
 
 _NUMBERS: Final = (int, float, bool)
-#: Classes whose JSON form is no loss under any annotation.
-SCALARS: Final = frozenset(
-    {*_NUMBERS, str, types.NoneType, date, datetime, timedelta, Decimal, UUID}
-    | {msgspec.Raw, msgspec.UnsetType}
-)
 _CLASSES_MAX: Final = 256  # per screen, because classes can be generated from data
 
 

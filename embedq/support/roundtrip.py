@@ -6,8 +6,10 @@ import types
 import typing
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -21,6 +23,11 @@ from embedq.support.type_hints import (
 )
 
 BINARY_TYPES: Final = (bytes, bytearray, memoryview)
+#: Classes whose JSON form is no loss under any annotation.
+SCALARS: Final = frozenset(
+    {int, float, bool, str, type(None), date, datetime, timedelta, Decimal, UUID}
+    | {msgspec.Raw, msgspec.UnsetType}
+)
 _ARRAYS: Final = (list, tuple, set, frozenset)
 _LEAVES: Final = frozenset({str, int, float, bool, types.NoneType, bytes, date, datetime})
 

@@ -24,6 +24,7 @@ from tests.routes import every_store_and_route
 from tests.web.harness import TOKEN, Client
 
 application, other_host = other_releases.application, other_releases.other_host
+location = other_releases.location
 
 
 def consuming(location, **options):

@@ -44,8 +44,8 @@ OF_0_4_0 = OF_0_3_0 | {
     "requested_cleanup": (CANCELLED, ["book", "release", "released"]),
 }
 OF_0_5_0 = OF_0_4_0 | {
-    "first_signal": ([["early", "early"], ["go", "went"]], []),
-    "first_child": ([0, "child"], ["child"]),
+    "first_signal": ([("early", "early"), ("go", "went")], []),
+    "first_child": ((0, "child"), ["child"]),
     "ordered_outcomes": (["early", "late"], ["got early", "got late"]),
     "abandoned_wait": (["early", "went"], []),
     "read_attempt": (2, ["card", "card"]),

@@ -255,7 +255,7 @@ def _assert_first(broker, ids):
     handle = broker.get_job(ids["review"])
     wait_until(lambda: getattr(handle.status().waiting_for, "name", None) == "final")
     handle.signal("approve", "board")
-    assert handle.result(TIMEOUT_S) == [["reject", "legal"], ["approve", "board"]]
+    assert handle.result(TIMEOUT_S) == [("reject", "legal"), ("approve", "board")]
 
 
 def _drain(queue, group):

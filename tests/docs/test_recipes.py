@@ -6,12 +6,10 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from embedq import InvalidOption, JobFailed, JobHandle, Reject, gather, step, wait_for
+from embedq import InvalidOption, JobFailed, JobHandle, Reject, gather, step
 from tests import processes
-from tests.docs.markdown import ROOT, blocks
-from tests.docs.recipes import SETUP, source_of
-
-CHANGED_WORKFLOW = "Changing a workflow while jobs wait"
+from tests.docs.markdown import ROOT
+from tests.docs.recipes import source_of
 
 
 @pytest.mark.parametrize("outcome", ["succeeded", "failed", "cancelled"])
@@ -35,51 +33,6 @@ def test_a_dependent_job_continues_only_after_a_success(load, sandbox, outcome):
     else:
         assert second.status().state == "failed"
         shop.upload.assert_not_called()
-
-
-def payments_across_a_deployment(load, new_source):
-    """Let order 1 wait under the old code, then finish it and order 2 under the new code."""
-    payments = []
-
-    def recorder(name):
-        return lambda order: payments.append((name, order))
-
-    old = load(next(blocks(SETUP)).text)
-
-    @old.broker.job(name="shop.fulfil")
-    def fulfil(order: int) -> None:
-        step("charge", recorder("charge"), order)
-        wait_for("shipped")
-
-    with old.broker:
-        waiting = fulfil.enqueue(1)
-        old.broker.join(timeout=60)
-        assert waiting.status().state == "suspended"
-
-    new = load(new_source, authorize=recorder("authorize"), capture=recorder("capture"))
-    with new.broker:
-        handles = [new.broker.get_job(waiting.id), new.fulfil.enqueue(2)]
-        new.broker.join(timeout=60)
-        for handle in handles:
-            handle.signal("shipped")
-            handle.result(timeout=60)
-    return payments
-
-
-@pytest.mark.slow
-def test_a_waiting_order_is_charged_once(load):
-    payments = payments_across_a_deployment(load, source_of(CHANGED_WORKFLOW))
-    assert payments == [("charge", 1), ("authorize", 2), ("capture", 2)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("condition", ["True", 'step("version", lambda: 2) == 2'])
-def test_a_waiting_order_is_charged_twice_without_the_check(load, condition):
-    check = 'not step("already-charged", has_finished, "charge")'
-    payments = payments_across_a_deployment(
-        load, source_of(CHANGED_WORKFLOW).replace(check, condition)
-    )
-    assert {("charge", 1), ("capture", 1)} <= set(payments)
 
 
 def test_streamed_output_is_reset_by_a_retry_and_resumed_from_a_position(sandbox, load):

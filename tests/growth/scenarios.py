@@ -101,6 +101,7 @@ def declare(broker):  # noqa: C901
         embedq.step("after the failure", str)
         with suppress(ValueError):
             embedq.step.using(retry=embedq.RetryPolicy(2, base="1h"))("retried", int, "x")
+        embedq.step("after the error", str)
         embedq.sleep("pause", "1s")
         if is_first:
             embedq.continue_as(workflow.call(is_first=False))

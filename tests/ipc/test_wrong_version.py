@@ -21,6 +21,7 @@ from tests.processes import run
 from tests.routes import every_store_and_route
 
 application, other_host = other_releases.application, other_releases.other_host
+location = other_releases.location
 
 
 def assert_names(text, host, release):

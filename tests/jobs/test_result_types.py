@@ -16,7 +16,8 @@ import embedq.web
 from embedq import Broker, InvalidPayload, JobFailed, JobStatus, RetryPolicy
 from embedq.broker.redactor import Redactor
 from embedq.jobs.encoding.results import decode_result, encode_result, is_mismatch
-from embedq.jobs.encoding.values import UNTYPED, result_codec, step_codec
+from embedq.jobs.encoding.step_codecs import step_codec
+from embedq.jobs.encoding.values import UNTYPED, result_codec
 from tests.cli.conftest import Command
 from tests.jobs.deploy import declare_in_worker
 from tests.jobs.generated_values import BERLIN, Color, exact_form

@@ -9,7 +9,8 @@ from embedq import InvalidPayload
 from embedq.jobs.encoding.codec import CallCodec, parse_call
 from embedq.jobs.encoding.lost_classes import _warned
 from embedq.jobs.encoding.results import decode_result, encode_result, is_mismatch
-from embedq.jobs.encoding.values import UNTYPED, result_codec, step_codec
+from embedq.jobs.encoding.step_codecs import step_codec
+from embedq.jobs.encoding.values import UNTYPED, result_codec
 from embedq.support.stored_result import plain_json
 from tests.jobs.generated_values import Generator, exact_form
 

@@ -78,7 +78,7 @@ def test_result_that_loses_the_names_of_a_row_is_reported_once(path, caplog):
         return [Row(orders=3)]
 
     with broker:
-        assert [totals.enqueue().result(TIMEOUT_S) for _ in range(2)] == [[[3]]] * 2
+        assert [totals.enqueue().result(TIMEOUT_S) for _ in range(2)] == [[(3,)]] * 2
     assert [record.args for record in caplog.records if "asDict()" in record.message] == [
         ("the result of step 'annotated'",),
         ("the result of step 'nested'",),

@@ -150,7 +150,7 @@ def test_salvaged_job_keeps_its_order_of_outcomes(path, clock, has_header):
     assert added_values(salvaged) == before
     clock.advance(60)
     with concurrent_application(salvaged, clock)[0] as broker:
-        assert broker.get_job(handle.id).result(TIMEOUT_S) == [1, ["c", "c"], "a", [0, None]]
+        assert broker.get_job(handle.id).result(TIMEOUT_S) == [1, ("c", "c"), "a", (0, None)]
         assert len(broker.jobs.list(name="child")) == 1
 
 

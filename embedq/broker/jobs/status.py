@@ -17,11 +17,12 @@ from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.storage.rows import REDRIVEN_FROM
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
-from embedq.support.stored_result import UNSTORED_MESSAGE, is_unstored, plain_json
 
 if TYPE_CHECKING:
     from embedq.broker import crash_reports
+    from embedq.support import stored_result
 else:
+    stored_result = lazy_module("embedq.support.stored_result", globals())
     crash_reports = lazy_module("embedq.broker.crash_reports", globals())
 
 
@@ -216,7 +217,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
             StepStatus(name, to_datetime(at), record.winners.get(index))
             for index, (name, at) in enumerate(record.steps)
         ],
-        result=msgspec.json.decode(plain_json(record.result or b"null")),
+        result=msgspec.json.decode(stored_result.plain_json(record.result or b"null")),
         error=latest_error(record),
         reason=record.reason.removesuffix(": "),
         duration_s=_duration_s(record),
@@ -236,8 +237,8 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
 
 def latest_error(record: JobRecord) -> ErrorInfo | None:
     """Return the `error` of a job's status."""
-    if is_unstored(record.result):
-        return ErrorInfo("InvalidPayload", UNSTORED_MESSAGE)
+    if stored_result.is_unstored(record.result):
+        return ErrorInfo("InvalidPayload", stored_result.UNSTORED_MESSAGE)
     return record.errors[-1] if record.errors else None
 
 

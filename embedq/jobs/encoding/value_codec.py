@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.jobs.encoding import marked_json
 from embedq.payload import JSON, decode, encode
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.roundtrip import MaskedSecretError, children, union_members
 
 if TYPE_CHECKING:
-    from embedq.jobs.encoding import contents, restoring, type_tree, untyped
+    from embedq.jobs.encoding import contents, marked_json, restoring, type_tree, untyped
 else:
+    marked_json = lazy_module("embedq.jobs.encoding.marked_json", globals())
     contents = lazy_module("embedq.jobs.encoding.contents", globals())
     restoring = lazy_module("embedq.jobs.encoding.restoring", globals())
     type_tree = lazy_module("embedq.jobs.encoding.type_tree", globals())

@@ -1,4 +1,4 @@
-"""Select the codec for an annotation of a job, a step or a signal."""
+"""Select the codec for an annotation of a job or a signal."""
 
 from __future__ import annotations
 
@@ -6,13 +6,10 @@ import inspect
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
-from functools import lru_cache
-from types import BuiltinFunctionType, FunctionType, MethodType, NoneType
-from typing import Any, Final
+from typing import Any
 
 from embedq.errors import invalid_value
 from embedq.jobs.encoding.annotations import resolve
-from embedq.jobs.encoding.results import StepCodec
 from embedq.jobs.encoding.value_codec import (
     UNTYPED,
     DeferredCodec,
@@ -29,7 +26,6 @@ __all__ = [
     "ValueCodec",
     "annotation_codec",
     "result_codec",
-    "step_codec",
     "type_codec",
 ]
 
@@ -91,46 +87,6 @@ def type_codec(hint: object) -> ValueCodec:
         remedy = "use a type such as bool, list[str] or a dataclass"
         raise invalid_value("type", hint, "a type that JSON can be decoded to", remedy)
     return codec
-
-
-_UNTYPED_STEP: Final = StepCodec(UNTYPED)
-_SIMPLE_CODECS: Final[dict[object, StepCodec]] = {
-    Any: _UNTYPED_STEP,
-    **dict.fromkeys((None, "None"), StepCodec(ValueCodec(NoneType))),
-    **dict.fromkeys((bool, "bool"), StepCodec(ValueCodec(bool))),
-    **dict.fromkeys((int, "int"), StepCodec(ValueCodec(int))),
-    **dict.fromkeys((float, "float"), StepCodec(ValueCodec(float))),
-    **dict.fromkeys((str, "str"), StepCodec(ValueCodec(str))),
-}
-_SIMPLE_ANNOTATIONS: Final = frozenset(map(type, _SIMPLE_CODECS))
-
-
-def step_codec(function: Callable[..., object]) -> StepCodec:
-    """Return the codec for the result of a step."""
-    # Each run replays all steps, often with new closures, and `inspect.signature` is slow.
-    if type(function) is MethodType:
-        function = function.__func__
-    if type(function) is FunctionType and not function.__dict__:
-        try:
-            annotation = function.__annotations__.get("return", Any)
-        except Exception:  # noqa: BLE001  # Python 3.14 evaluates annotations on access
-            annotation = ()
-        if type(annotation) in _SIMPLE_ANNOTATIONS and (codec := _SIMPLE_CODECS.get(annotation)):
-            return codec
-    elif type(function) is BuiltinFunctionType:
-        return _UNTYPED_STEP
-    function = getattr(function, "__func__", function)
-    # Caching a closure or a partial would keep the objects that it refers to alive.
-    if inspect.isfunction(function) and function.__closure__ is None:
-        return _cached_step_codec(function)
-    return _step_codec(function)
-
-
-def _step_codec(function: Callable[..., object]) -> StepCodec:
-    return StepCodec(result_codec(function))
-
-
-_cached_step_codec = lru_cache(maxsize=512)(_step_codec)
 
 
 def result_codec(function: Callable[..., object], *, is_job: bool = False) -> ValueCodec:

@@ -25,7 +25,8 @@ from embedq.jobs.attempt import (
     record_step_error,
     write_fenced,
 )
-from embedq.jobs.encoding.values import ValueCodec, step_codec
+from embedq.jobs.encoding.step_codecs import step_codec
+from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from embedq.jobs.workflows.concurrency import RunningStep, finish_steps
