@@ -49,8 +49,8 @@ def earlier_calls(job, pool, upload):
         wait(futures)
 
 
-def unjoined_thread(job, _, upload):
-    outcomes, ended = [], threading.Event()
+def running_thread(job, _, upload):
+    outcomes, ended, indexed = [], threading.Event(), threading.Event()
 
     def run():
         try:
@@ -58,17 +58,20 @@ def unjoined_thread(job, _, upload):
         except ConnectionError as error:
             outcomes.append(error)
         ended.set()
+        indexed.wait(TIMEOUT_S)
 
     (thread := threading.Thread(target=run)).start()
     ended.wait(TIMEOUT_S)
     step("index", int)
+    indexed.set()
     thread.join()
+    assert "join" not in vars(thread)
     if isinstance(outcomes[0], Exception):
         raise outcomes[0]
     return outcomes[0]
 
 
-@pytest.mark.parametrize("shape", [unread_future, earlier_calls, unjoined_thread])
+@pytest.mark.parametrize("shape", [unread_future, earlier_calls, running_thread])
 def test_steps_of_unrelated_threads_leave_a_failure_open(app, box, shape):
     upload = Service(1)
 

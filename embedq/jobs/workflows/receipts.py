@@ -68,8 +68,10 @@ class _Receipt:
     def is_available(self) -> bool:
         """Return whether other code can have learned the outcome of the owner."""
         owner = self.owner
-        if owner is None or isinstance(owner, threading.Thread):
+        if owner is None:
             return self.is_read
+        if isinstance(owner, threading.Thread):
+            return not owner.is_alive()
         if not owner.done():
             return False
         if is_asyncio_future(owner):

@@ -19,22 +19,24 @@ else:
 
 
 def watch(owner: Any, on_read: Callable[[int], None]) -> None:  # noqa: ANN401
-    """Call `on_read` with each thread that joins a thread, or reads the outcome of a future.
+    """Call `on_read` with each thread that is waiting for a thread or a future.
 
-    That includes the threads that are already waiting for it. Only this one object is changed.
+    The future of a call also reports its later readers. A thread, which can outlast the job, is
+    not modified.
     """
-    is_thread = isinstance(owner, threading.Thread)
-    names = ("join",) if is_thread else ("result", "exception")
 
     def read(name: str, *args: object, **kwargs: object) -> object:
         try:
             return getattr(type(owner), name)(owner, *args, **kwargs)
         finally:
-            if not owner.is_alive() if is_thread else owner.done():
+            if owner.done():
                 on_read(threading.get_ident())
 
-    for name in names:
-        setattr(owner, name, partial(read, name))
+    names = ["join"]
+    if not isinstance(owner, threading.Thread):
+        names = ["result", "exception"]
+        for name in names:
+            setattr(owner, name, partial(read, name))
     for thread, innermost in sys._current_frames().items():  # noqa: SLF001
         for frame, _ in traceback.walk_stack(innermost):
             if frame.f_code.co_name in names and frame.f_locals.get("self") is owner:
