@@ -145,7 +145,7 @@ def test_invalid_annotation_is_ignored(embedq_sandbox, annotation):
     assert (embedq.step("step", function), runs) == ({7: Decimal(1)}, [1, 1])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the type statement")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="only on Python 3.12 or later")
 @pytest.mark.parametrize(
     ("alias", "value"),
     [
