@@ -141,6 +141,7 @@ def test_type_checkers_see_the_modules_that_are_loaded(path):
         if isinstance(each, ast.ImportFrom)
         for alias in each.names
     }
-    loaded = {each.targets[0].id: each.value.args[0].value for each in block.orelse}
+    calls = [each for each in block.orelse if isinstance(each.value, ast.Call)]
+    loaded = {each.targets[0].id: each.value.args[0].value for each in calls}
     assert loaded.items() <= checked.items()
     assert all(map(importlib.import_module, loaded.values()))

@@ -98,7 +98,7 @@ def test_remote_listener_process_kill_is_not_a_crash(
     monkeypatch.setenv("EMBEDQ_KEYS", str(folder))
     events: list[str] = []
     with Broker(tmp_path / "q.db", endpoint=endpoint) as broker:
-        broker.backing.wait_until_served()
+        broker.wait_until_served()
         broker.on("*", lambda event: events.append(event.name))
         for body in BODIES:
             broker.queue("counted").put(body, max_attempts=MAX_ATTEMPTS)

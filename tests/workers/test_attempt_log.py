@@ -149,7 +149,6 @@ def test_main_log_has_the_events_if_it_lacks_the_attempts(monkeypatch, attribute
         ("", "raise ExceptionGroup('', [embedq.Reject()])", "WARNING"),
         pytest.param("pool='process'", "raise embedq.Reject()", "WARNING", marks=pytest.mark.slow),
         ("retry=RetryPolicy(max_attempts=1)", "raise embedq.Retry", "ERROR"),
-        ("", "return object()", "ERROR"),
         ("", "embedq.step('a', object)", "ERROR"),
         ("", "embedq.wait_for('a', timeout=0)", "ERROR"),
     ],

@@ -30,7 +30,7 @@ def warn_of_lost_class(what: str, step: object, result: object, received: object
     if (source, cls.__qualname__) in _warned:
         return
     _warned.add((source, cls.__qualname__))
-    if (types := imported_module("pyspark.sql.types")) and issubclass(cls, types.Row):
+    if _is_row(cls):
         _log.warning(
             "%s: a Spark Row is stored as a tuple, without its field names; return row.asDict(), "
             "with recursive=True if it has struct columns",
@@ -61,11 +61,19 @@ def _find_loss(sent: object, received: object) -> tuple[type, type] | None:
 def _find_container(sent: object, received: object) -> tuple[type, type] | None:
     if (parts := children(sent)) is None:
         return None
+    found = map(_find_container, parts.values(), (children(received) or {}).values())
+    inner = next(filter(None, found), None)
+    if inner is not None and _is_row(inner[0]):  # no annotation of the outer class can keep it
+        return inner
     is_container = isinstance(sent, dict | list) or type(sent) is tuple
     if not is_container and type(received) in {dict, list, tuple}:
         return type(sent), type(received)
-    found = map(_find_container, parts.values(), (children(received) or {}).values())
-    return next(filter(None, found), None)
+    return inner
+
+
+def _is_row(cls: type) -> bool:
+    types = imported_module("pyspark.sql.types")
+    return types is not None and issubclass(cls, types.Row)
 
 
 def _annotation_of(value: Any) -> Any:  # noqa: ANN401
