@@ -268,13 +268,6 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "{error}",
         "a worker process could not start; it is restarted, unless the main module lacks a guard",
     ),
-    "hook_missing": _spec(
-        WARNING,
-        "queue group consumer hook reason",
-        "queue {queue!r}, group {group!r}: the worker processes of {consumer} run without "
-        "{hook}: {reason}",
-        "a worker process could not register one of the application's hooks",
-    ),
     "worker_recycled": _spec(
         INFO,
         "queue group consumer number pid reason",
@@ -436,7 +429,6 @@ FIELDS: Final[Mapping[str, str]] = {
     "group": "consumer group name",
     "consumer": "name of the handler function",
     "handler": "name of the job, or of the consumer for other messages",
-    "hook": "the kind and name of a hook",
     "id": "message id",
     "seq": "message sequence number",
     "job": "job name, or empty for a plain message",

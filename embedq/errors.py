@@ -252,7 +252,7 @@ class JobCancelled(JobError):
 
 
 class UnknownJob(JobError):
-    """The worker has no job function with the requested name."""
+    """The worker has no job function with the requested name or keyword."""
 
     code = "unknown_job"
     hint = "deploy and import the module that defines the job in every worker"
@@ -358,7 +358,7 @@ class StoreBusy(StorageError):
 
 
 class StoreFull(StorageError):
-    """The disk is nearly full. Puts are rejected, but acks still succeed."""
+    """The disk is nearly full. New puts are rejected, but acks still succeed."""
 
     code = "store_full"
     retryable = True

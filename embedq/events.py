@@ -148,7 +148,12 @@ class Events:
         with self._lock:
             if self._thread is None and not self._closed:
                 thread = threading.Thread(target=self._run, name="embedq-events", daemon=True)
-                thread.start()
+                try:
+                    thread.start()
+                except RuntimeError as error:
+                    if not str(error).endswith("interpreter shutdown"):
+                        raise
+                    return  # Python 3.12.0 to 3.12.2 is exiting, so `close` dispatches the events.
                 self._thread = thread
 
     def _run(self) -> None:
@@ -290,6 +295,9 @@ class Events:
         if thread is not None and thread is not threading.current_thread():
             self._pending.put(None)
             thread.join(timeout)
+        elif thread is None and not self._pending.empty():
+            self._pending.put(None)
+            self._run()
 
 
 def check_listener(name: object, listener: object, queue: str | None = None) -> None:

@@ -109,7 +109,7 @@ class Limits(_RecordsArguments):
 
     # Disk
 
-    #: bytes: Free space below which puts are rejected, leaving space for acks and checkpoints.
+    #: bytes: Free space below which new puts are rejected. Handlers may use 7/8 of it.
     disk_watermark_bytes: int = 64 * MIB
     #: bytes: Reserved space that is released on a full disk so that acks can commit.
     ballast_bytes: int = 4 * MIB

@@ -1,11 +1,12 @@
 """The pytest fixtures of embedq.
 
-pytest loads this package in every run. It defines no hooks, and imports embedq only when a test
-requests a fixture.
+pytest loads this package in every run. It imports embedq only when a test requests a fixture, and
+its hooks act only in Django's test environment.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +15,35 @@ import pytest
 
 if TYPE_CHECKING:
     from embedq.testing import Sandbox
+
+#: `embedq.app.django_test_run` reads it, because this package must not import embedq in every run.
+_has_pytest_django = False
+
+
+def pytest_plugin_registered(plugin: object) -> None:
+    """Record that pytest-django is active, before it starts Django."""
+    global _has_pytest_django  # noqa: PLW0603
+    if plugin is sys.modules.get("pytest_django.plugin"):
+        _has_pytest_django = True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup() -> None:
+    """Keep the fixtures of a Django test away from the real queues."""
+    _isolate_django_test(has_databases=False)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call() -> None:
+    """Keep a Django test and its subprocesses away from the real queues."""
+    _isolate_django_test(has_databases=True)
+
+
+def _isolate_django_test(*, has_databases: bool) -> None:
+    if "django.test.utils" in sys.modules and "embedq" in sys.modules:
+        from embedq.testing.isolation import isolate_django_test  # noqa: PLC0415
+
+        isolate_django_test(has_databases=has_databases)
 
 
 @pytest.fixture

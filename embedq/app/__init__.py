@@ -7,10 +7,11 @@ Modules by subject:
 - Opening a database: `backend`, `runtime`, `roles`, `host`, `client`.
 - Failover: `failover`, `host_preference`.
 - Sidecars: `sidecar`, `sidecar_launcher`, `worker_sidecar`.
-- Start and stop: `lifecycle`, `standby`, `lifespan`, `backlog`, `failed_exit`.
+- Start and stop: `lifecycle`, `standby`, `lifespan`, `backlog`, `process_exit`, `failed_exit`,
+  `kept_leases`.
 - Waiting for queues and burst mode: `join`, `burst`.
 - Producing messages: `batches`, `named_calls`, `body_check`, `outbox`.
 - Background services: `listeners`, `folder_watch`, `process_reporter`.
 - Backups and copies: `backup`, `database_copy`.
-- Notebooks and uWSGI: `redefinition`, `uwsgi`.
+- Notebooks, uWSGI and Django's tests: `redefinition`, `uwsgi`, `django_tests`, `django_test_run`.
 """

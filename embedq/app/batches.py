@@ -43,7 +43,7 @@ class BatchProducer:
 
     def _put(self, batches: Batches, timeout: float | None) -> list[Receipt]:
         backend = self._holder.backend
-        queues = [self._holder.open_queue(name)[1] for name in batches]
+        queues = [self._holder.open_for_put(name)[1] for name in batches]
         if len(queues) == 1 and timeout is None and not tracing.tracer:
             [(bodies, options)] = batches.values()
             if not any(options):
@@ -66,7 +66,7 @@ class BatchProducer:
             return await self._aput(batches, seconds)
 
     async def _aput(self, batches: Batches, timeout: float | None) -> list[Receipt]:
-        opened = [await self._holder.aopen_queue(name) for name in batches]
+        opened = [await self._holder.aopen_for_put(name) for name in batches]
         backend, queues = opened[0][0], [queue for _, queue in opened]
         with _traced_drafts(backend, queues, batches) as (drafts, receipts):
             if len(drafts) == 1:
@@ -77,12 +77,12 @@ class BatchProducer:
 
     def templates(self, queue: str, options: Sequence[Mapping[str, Any]]) -> list[Draft]:
         """Declare a queue, and return a draft without a body for each set of options."""
-        backend, handle = self._holder.open_queue(queue)
+        backend, handle = self._holder.open_for_put(queue)
         try:
             backend.admin.info(queue)
         except QueueNotFound:  # another broker has deleted it
             self._holder.forget_queue(queue)
-            backend, handle = self._holder.open_queue(queue)
+            backend, handle = self._holder.open_for_put(queue)
         batch = {queue: ([b""] * len(options), list(options))}
         with _traced_drafts(backend, [handle], batch) as (drafts, _):
             return drafts[0][1]

@@ -11,6 +11,7 @@ from embedq.access.location import locate
 from embedq.app.failed_exit import crash_settlements
 from embedq.app.failover import Failover, HostHandle
 from embedq.app.host import Host
+from embedq.app.kept_leases import KeptLeases
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc.routes import IN_PROCESS
@@ -131,6 +132,9 @@ class Client:
         self._endpoint_check: _EndpointCheck | None = None
         self._candidate: Candidate | None = None
         self._loader = DelayedLoader()
+        self._kept_leases = KeptLeases(backend)
+        #: See `ConsumerManager.keep_call`.
+        self.keep_call = None if shared else self._kept_leases.add
 
     @classmethod
     def connect(
@@ -290,7 +294,14 @@ class Client:
         try:
             self._loader.stop()
             if not self._shared:
-                self.backend.close()
+                self._disconnect()
         finally:
             if self._failover is not None:
                 self._failover.close()
+
+    def _disconnect(self) -> None:
+        is_host = self._failover is not None and self._failover.host is not None
+        if is_host:
+            self._kept_leases.close()
+        else:
+            self._kept_leases.close_later()

@@ -2,7 +2,8 @@
 
 Each message has a dedup key derived from the file's path and content, with a 100-year window. The
 key is committed with the message, so neither a crash nor a second watching process can create a
-duplicate. No other state is stored, which means that every file is hashed again at startup.
+duplicate. Before a put, the host deletes all keys of the path except the latest, so that earlier
+content counts as a change. No other state is stored, so every file is hashed again at startup.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq")
 
 DEDUP_WINDOW_MS: Final = 100 * 365 * 24 * 3600 * 1000
+#: The length of each hash in a dedup key.
+_KEY_DIGITS: Final = 32
 #: Rescan intervals in the absence of file system events: normally, and after an error.
 _RESCAN_S: Final = 10.0
 _RETRY_S: Final = 1.0
@@ -315,8 +318,7 @@ class FolderWatch:
     def _put(self, batch: list[tuple[str, _FileState]]) -> int:
         """Put one message per file and return the number that were not duplicates."""
         backend, queue = self._backend, self._holder.queue_on(self._backend, self.queue)
-        done: dict[str, _FileState] = {}
-        drafts: list[Draft] = []
+        read: list[tuple[WatchedFile, _FileState]] = []
         for path, state in batch:
             if self.thread.stopped:
                 return 0
@@ -325,16 +327,31 @@ class FolderWatch:
             except (OSError, _Unreadable) as error:
                 self._on_unreadable(path, state, error)
                 continue
+            if file is None:
+                return 0
             self._denied.pop(path, None)
-            if file is not None:
-                done[path] = state
-                drafts.append(self._draft(file))
+            read.append((file, state))
+        if read:
+            keys = [(_key(file), _legacy_key(file)) for file, _ in read]
+            backend.admin.keep_latest_file_keys(self.queue, keys)
+        # Checked after that call, or outdated content could follow the put of another process.
+        unchanged = [(file, state) for file, state in read if self._is_unchanged(file.path, state)]
+        done = {file.path: state for file, state in unchanged}
+        drafts = [self._draft(file) for file, _ in unchanged]
         receipts = backend.put_drafts(queue, drafts, _PUT_TIMEOUT_S) if drafts else []
         files = zip(done.items(), drafts, receipts, strict=True)
         if duplicates := [(*file, draft) for file, draft, receipt in files if receipt.duplicate]:
             self._report_repeats(duplicates)
         self._known |= done
         return sum(not receipt.duplicate for receipt in receipts)
+
+    def _is_unchanged(self, path: str, state: _FileState) -> bool:
+        """Return whether a file still has the state of the scan. If not, it must settle again."""
+        with suppress(OSError):  # the next scan reports it
+            if _state_of(path) == state:
+                return True
+        self._unsettled[path] = (state, self._monotonic())
+        return False
 
     def _report_repeats(self, duplicates: list[tuple[str, _FileState, Draft]]) -> None:
         """Warn about files that arrived after their put. The key's expiry records the arrival."""
@@ -370,7 +387,7 @@ class FolderWatch:
         )
 
     def _read(self, path: str, state: _FileState) -> WatchedFile | None:
-        """Hash a file. Return None if it changed during the read or the watch is stopping."""
+        """Hash a file. Return None if the watch is stopping."""
         try:
             path.encode()
         except UnicodeEncodeError as error:
@@ -385,15 +402,21 @@ class FolderWatch:
                 digest.update(data)
                 if self.thread.stopped:
                     return None
-        if _state_of(path) != state:
-            self._unsettled[path] = (state, self._monotonic())
-            return None
         return WatchedFile(path, state.size, state.mtime_ns / 1e9, digest.hexdigest())
 
     def _draft(self, file: WatchedFile) -> Draft:
         kind, body = self._encode(file)
-        key = hashlib.sha256(f"{file.path}\0{file.sha256}".encode()).hexdigest()
-        return Draft(body, kind, dedup_key=f"file:{key}", dedup_window_ms=DEDUP_WINDOW_MS)
+        return Draft(body, kind, dedup_key=_key(file), dedup_window_ms=DEDUP_WINDOW_MS)
+
+
+def _key(file: WatchedFile) -> str:
+    path = hashlib.sha256(file.path.encode()).hexdigest()
+    return f"file:{path[:_KEY_DIGITS]}:{file.sha256[:_KEY_DIGITS]}"
+
+
+def _legacy_key(file: WatchedFile) -> str:
+    """Return the key in the stored data of releases up to 0.10.0."""
+    return "file:" + hashlib.sha256(f"{file.path}\0{file.sha256}".encode()).hexdigest()
 
 
 def _state_of(path: str) -> _FileState | None:

@@ -151,6 +151,8 @@ class Host:
     _is_served = _is_postponed = False
     route = IN_PROCESS
     wants_lock = False
+    #: See `ConsumerManager.keep_call`. The leases of a host end when it closes the database.
+    keep_call = None
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None

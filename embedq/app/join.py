@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 from embedq.app.backend import BackendHolder
 from embedq.broker.backend import Backend
@@ -16,6 +16,7 @@ from embedq.broker.idle import IdleState, Target
 from embedq.broker.join import ajoin, join
 from embedq.clock import SystemClock
 from embedq.errors import UsageError
+from embedq.support.imports import imported_module
 from embedq.workers.worker_context import CURRENT_WORKER
 
 _log = logging.getLogger("embedq")
@@ -74,6 +75,7 @@ class Join:
             time.sleep(pause)
 
     def _wait_for_queues(self, backend: Backend, timeout: float | None) -> IdleState:
+        self._check_exit(backend, timeout)
         while timeout is None:
             with suppress(TimeoutError):
                 return join(backend, self._targets, WARN_AFTER_S)
@@ -84,13 +86,15 @@ class Join:
         """Async version of `wait`."""
         import asyncio  # noqa: PLC0415
 
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
+
         self._check_caller(blocks=False)
         if self._holder.current is None:
-            await asyncio.to_thread(self._holder.open)
+            await to_thread_or_here(self._holder.open)
         backend = self._holder.backend
         self._check_worker(backend)
         timeout = await self._holder.runtime.aprepare_wait(self._is_idle, timeout)
-        while bool(self._watches) and await asyncio.to_thread(self._has_files, timeout):  # noqa: ASYNC110
+        while bool(self._watches) and await to_thread_or_here(self._has_files, timeout):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         timeout = self._remaining(timeout)
         if (outboxes := self._holder.outboxes) is None:
@@ -98,27 +102,29 @@ class Join:
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
-            await asyncio.to_thread(check.begin)
+            await to_thread_or_here(check.begin)
             state = await self._await_queues(backend, check.remaining)
             pending = await outboxes.acall(outboxes.pending_queues, check.deadline)
-            if (pause := await asyncio.to_thread(check.end, pending or set())) is None:
+            if (pause := await to_thread_or_here(check.end, pending or set())) is None:
                 _warn_of_step_retries(state)
                 return
             await asyncio.sleep(pause)
 
     async def _await_queues(self, backend: Backend, timeout: float | None) -> IdleState:
-        import asyncio  # noqa: PLC0415
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
+        self._check_exit(backend, timeout)
         while timeout is None:
             with suppress(TimeoutError):
                 return await ajoin(backend, self._targets, WARN_AFTER_S)
-            await asyncio.to_thread(self._check_consumers, backend)
+            await to_thread_or_here(self._check_consumers, backend)
         return await ajoin(backend, self._targets, timeout)
 
     def _check_consumers(self, backend: Backend) -> None:
         """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
         from embedq.app.burst import find_failure  # noqa: PLC0415  # lazy import
 
+        self._check_exit(backend, None)
         if not self._has_checked:
             self._has_checked = True
             self._warn_if_unconsumed(backend)
@@ -126,6 +132,14 @@ class Join:
             is_disabled = any(x.is_disabled and x in self._pools for x in runner.process_pools)
             if is_disabled and (error := find_failure(runner, backend)):
                 raise error
+
+    def _check_exit(self, backend: Backend, timeout: float | None) -> None:
+        """Raise UsageError if the join would wait for consumers that the exit has stopped."""
+        if timeout == 0 or (exit_waits := _exit_waits(backend)) is None:
+            return
+        for targets in [None] if self._targets is None else [[x] for x in self._targets]:
+            if (backlog := backend.admin.wait_idle(targets, 0, True).busy) is not None:
+                exit_waits.check_backlog(backend, backlog)
 
     def _remaining(self, timeout: float | None) -> float | None:
         elapsed = _monotonic() - self._began if self._watches else 0
@@ -206,6 +220,12 @@ class Join:
                 )
 
 
+def _exit_waits(backend: Backend) -> Any:  # noqa: ANN401
+    """Return the module `exit_waits` if the exit affects a database. Every start imports it."""
+    module = imported_module("embedq.broker.exit_waits")
+    return module if module is not None and module.applies_to(backend.path) else None
+
+
 def _warn_of_step_retries(state: IdleState) -> None:
     if state.step_retries:
         _log.warning(
@@ -263,6 +283,8 @@ class _OutboxCheck:
             raise TimeoutError(
                 f"{problem} after {self._timeout:g} s; increase the timeout, or {advice}"
             )
+        if waiting is not None and (exit_waits := _exit_waits(self._holder.backend)):
+            exit_waits.check_outbox(self._holder.backend, waiting, "join()")
         if waiting is not None and _monotonic() >= self._warn_at:
             self._warn_at = math.inf
             _log.warning("join() is waiting, because %s; %s", problem, advice)

@@ -10,6 +10,7 @@ from embedq.app.roles import Node, open_node
 from embedq.app.settings import Settings
 from embedq.clock import Clock
 from embedq.limits import Limits
+from embedq.support.imports import imported_module
 
 if TYPE_CHECKING:
     import asyncio
@@ -77,3 +78,16 @@ class Runtime:
     ) -> float | None:
         """Async variant of `prepare_wait`."""
         return timeout
+
+
+def django_test_directory() -> str | None:
+    """In a run of Django's tests, set `TEST_DIRECTORY`, and return the process's directory."""
+    if imported_module("django") is None and imported_module("pytest_django") is None:
+        return None
+    from embedq.app.django_test_run import is_test_run  # noqa: PLC0415  # lazy import
+
+    if imported_module("django.test.utils") is None and not is_test_run():
+        return None
+    from embedq.app import django_tests  # noqa: PLC0415  # lazy import
+
+    return django_tests.activate()

@@ -38,7 +38,7 @@ Role = Literal["auto", "host", "client"]
 PREFIX: Final = "EMBEDQ_"
 TABLE: Final = "[tool.embedq]"
 DEFAULT_GRACE_S: Final = 30.0
-#: `embedq.testing` sets this variable to a directory that replaces the location of every database.
+#: In a test, this variable names a directory that replaces the location of every database.
 #: Worker processes and other subprocesses inherit it.
 TEST_DIRECTORY: Final = "EMBEDQ_TEST_DIRECTORY"
 #: The value of `endpoint` with which the host of a PostgreSQL store opens no TCP port.

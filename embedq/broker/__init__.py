@@ -16,8 +16,8 @@ Modules by subject:
 
 - The engine and its state: `host`, `engine`, `core`, `state`, `batching`.
 - Interfaces for hosts and clients: `backend`, `admin`, `aio`, `async_variant`.
-- Queues and groups: `registry`, `queue_defaults`, `deletion`, `group_declarations`,
-  `group_starts`, `group_removal`, `offsets`.
+- Queues and groups: `registry`, `queue_defaults`, `deletion`, `group_starts`, `group_removal`,
+  `offsets`.
 - Puts: `put`, `multi_put`, `encoding`, `debounce`, `staging`, `outbox`.
 - Calls that a client resends: `idempotence`, `call_records`.
 - Delivery order: `ready`, `refill`, `scan_starts`, `successors`, `limits`.
@@ -27,7 +27,7 @@ Modules by subject:
   `imported`.
 - Recovery after a crash: `lease_recovery`, `interruptions`, `crash_reports`.
 - Maintenance and removal of messages: `maintenance`, `expiry`, `purge`, `gaps`.
-- Waiting: `join`, `idle`, `stalls`, `store_waits`.
+- Waiting: `join`, `idle`, `stalls`, `exit_waits`, `store_waits`.
 - Jobs and schedules: `jobs`.
 - Statistics and logs: `monitoring`, `failure_log`.
 - Redaction of secrets: `redaction`, `redaction_rules`, `redactor`.

@@ -19,7 +19,15 @@ from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import admit, advance_key
 from embedq.broker.state import NO_TIMES, GroupState, Lease
 from embedq.lifecycle import Outcome, Reason
-from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Release, SaveResults, ToTail
+from embedq.storage.ops import (
+    Ack as AckOp,
+    MoveToDead,
+    Op,
+    Release,
+    ReleaseUntil,
+    SaveResults,
+    ToTail,
+)
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.prefetch import SetStarted
 from embedq.storage.read.job_logs import LogChunk
@@ -329,6 +337,32 @@ class ReleaseToTailTask(ReleaseTask):
             super()._requeue(lease)
         else:
             requeue_at_tail(self._group, lease, op, lease.attempt - 1)
+
+
+class DelayedReleaseTask(ReleaseTask):
+    """Make a message ready again after a delay, without counting an attempt."""
+
+    __slots__ = ("_due",)
+
+    def __init__(self, engine: Core, lease: Lease, delay_s: float) -> None:
+        super().__init__(engine, lease.group, [lease])
+        self._due = engine.now_ms() + round(delay_s * 1000)
+
+    def ops(self) -> Sequence[Op]:
+        """Return the operation, unless the lease is stale."""
+        group, now = self._group.id, self._engine.now_ms()
+        return [ReleaseUntil(group, x.seq, x.attempt, now, self._due) for x in self._valid]
+
+    def apply(self) -> None:
+        """Schedule the delivery, and the wakeup of waiting consumers."""
+        super().apply()
+        if self._group.waiters:
+            self._engine.maintenance.wake_for(self._group)
+
+    def _requeue(self, lease: Lease) -> None:
+        entry = lease.requeue_entry(lease.attempt - 1)
+        entry.resumed_at = self._due
+        self._group.index.retry_at(self._due, lease.seq, entry)
 
 
 class DropLeasesTask(ReleaseTask):

@@ -21,7 +21,7 @@ from embedq.broker.claim import (
     deliverable_leases,
     settle_undeliverable,
 )
-from embedq.broker.core import Core
+from embedq.broker.core import HANDLER_OF, Core
 from embedq.broker.encoding import body_too_large, check_batch
 from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
 from embedq.broker.idle import IdleState, IdleWait, Target
@@ -36,6 +36,7 @@ from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.storage.ops import PutPlain, rows_put_result
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task, Writer
+from embedq.support.executors import to_thread_or_here
 from embedq.support.locks import new_lock
 
 T = TypeVar("T")
@@ -290,7 +291,7 @@ async def _arun_put(
             while task.enqueued and not warned and request.remaining > stalls.WARN_AFTER_S:
                 if await waiter.await_signal(stalls.WARN_AFTER_S):
                     break
-                warned = await asyncio.to_thread(stalls.check_put, engine, [request.queue])
+                warned = await to_thread_or_here(stalls.check_put, engine, [request.queue])
         except BaseException:
             request.abandon(task)
             raise
@@ -392,7 +393,7 @@ class _LoopPutBuffer:
         _, self._bridge = current_bridge()
         self._max_messages = engine.limits.batch_messages
         self._max_bytes = engine.limits.group_max_bytes
-        self._waiting: dict[tuple[QueueState, int], list[_PendingPut]] = {}
+        self._waiting: dict[tuple[QueueState, int, bool], list[_PendingPut]] = {}
 
     def add(self, queue: QueueState, body: bytes, kind: int) -> asyncio.Future[int]:
         """Buffer a message and return a future for its seq."""
@@ -401,9 +402,10 @@ class _LoopPutBuffer:
         waiting = self._waiting
         if not waiting:
             loop.call_soon(self._flush)
-        puts = waiting.get((queue, kind))
+        key = queue, kind, HANDLER_OF.get() is not None
+        puts = waiting.get(key)
         if puts is None:
-            waiting[queue, kind] = [(body, future)]
+            waiting[key] = [(body, future)]
         else:
             puts.append((body, future))
         return future
@@ -411,26 +413,27 @@ class _LoopPutBuffer:
     def _flush(self) -> None:
         """Submit the buffered puts in batches that respect the limits."""
         waiting, self._waiting = self._waiting, {}
-        for (queue, kind), puts in waiting.items():
+        for key, puts in waiting.items():
             batch: list[_PendingPut] = []
             size = 0
             for put in puts:
                 batch.append(put)
                 size += len(put[0])
                 if len(batch) >= self._max_messages or size >= self._max_bytes:
-                    self._send_batch(queue, kind, batch, size)
+                    self._send_batch(key, batch, size)
                     batch, size = [], 0
             if batch:
-                self._send_batch(queue, kind, batch, size)
+                self._send_batch(key, batch, size)
 
     def _send_batch(
-        self, queue: QueueState, kind: int, puts: list[_PendingPut], size: int
+        self, key: tuple[QueueState, int, bool], puts: list[_PendingPut], size: int
     ) -> None:
+        queue, kind, uses_reserve = key
         items: list[int | bytes] = []
         for body, _ in puts:
             items.append(crc32(body))
             items.append(body)
-        op = PutPlain(queue.id, self._engine.now_ms(), kind, items, len(puts))
+        op = PutPlain(queue.id, self._engine.now_ms(), kind, items, len(puts), uses_reserve)
         task = PlainPut(self._engine, queue, op, size)
         committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         committed.add_done_callback(lambda _: _resolve_puts(puts, op, task.error))

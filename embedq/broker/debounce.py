@@ -6,12 +6,16 @@ arguments and gets a successor, so no race with a claim can lose the newest argu
 A successor starts only when no older call of its key is unfinished. A claim that finds one blocks
 the successor. If the older call only waits for a retry, the claim also deletes it. A workflow may
 never end, so it blocks its successor only for a limited time while it is suspended.
+
+Claims also block the successor that a call has enqueued with its own unique key. That successor
+waits without a limit, and never deletes its predecessor.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 from embedq.broker.acks import ReleaseUnstartedTask
@@ -22,6 +26,7 @@ from embedq.broker.purge import CancelTask
 from embedq.broker.ready import Entry
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.errors import UnknownMessage
 from embedq.lifecycle import Reason
 from embedq.storage.ops import Op, PutRows
 from embedq.storage.ops.debounce import can_supersede, consecutive_failures
@@ -40,6 +45,16 @@ from embedq.support.log_entries import LogEntry
 def is_leased(queue: QueueState, seq: int) -> bool:
     """Return whether any group has a lease on a message."""
     return any(seq in group.leases for group in queue.groups)
+
+
+def find_callers(engine: Core, put: PutRows) -> dict[tuple[str | None, str | None], int]:
+    """Return the value of `PutRows.callers`."""
+    ids: dict[int, str] = {}
+    for id in {row.enqueued_by for row in put.rows if row.enqueued_by is not None}:
+        with suppress(UnknownMessage):  # the call belongs to another database
+            ids[engine.ids.decode(id)] = id
+    keys = engine.store.query(partial(unique_keys, seqs=list(ids))) if ids else {}
+    return {(ids[seq], key): seq for seq, key in keys.items()}
 
 
 def recall_holders(engine: Core, queue: QueueState, put: PutRows) -> list[Task]:

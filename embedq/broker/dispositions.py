@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, StorageError, short_repr
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 
@@ -13,6 +13,10 @@ from embedq.message import ErrorInfo
 BY_ID: Final = "settle_by_id"
 #: The start of a dead letter's detail, if the job would otherwise have run again.
 NOT_REPEATED: Final = "not repeated because of at_most_once=True"
+#: The delay after a failure of the store has ended a handler call.
+STORE_RETRY_S: Final = 5.0
+#: The details of an error about a backup, or about opening a broker. A handler's store is open.
+_OTHER_FILES: Final = frozenset({"backup", "opening"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +102,14 @@ class Released:
             position. A message with an ordering key keeps its position.
         unstarted: No handler received the message. If it was prefetched, statistics and events
             omit the delivery.
+        delay_s: Seconds until the next delivery. It excludes `tail` and `unstarted`.
+        error: The failure of the store that caused the release. It is logged, but not stored.
     """
 
     tail: bool = False
     unstarted: bool = False
+    delay_s: float = 0.0
+    error: ErrorInfo | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,10 +132,31 @@ def timeout_rejection(error: ErrorInfo, by: str) -> Rejected:
     return Rejected(Reason.REJECTED, detail, error, by, Outcome.TIMED_OUT)
 
 
+def release_for(error: BaseException | None, seen: tuple[int, ...] = ()) -> Released | None:
+    """Return a release if a temporary failure of the store has caused a handler's exception.
+
+    It must be the exception itself, one of its explicit causes, or each member of its group.
+    """
+    while error is not None and id(error) not in seen:
+        seen += (id(error),)
+        if isinstance(error, StorageError):
+            if not error.retryable or error.details.keys() & _OTHER_FILES:
+                return None
+            info = ErrorInfo.capped(type(error).__name__, error.message)
+            return Released(delay_s=STORE_RETRY_S, error=info)
+        if isinstance(error, BaseExceptionGroup):
+            releases = [release_for(each, seen) for each in error.exceptions]
+            return None if None in releases else releases[0]
+        error = error.__cause__
+    return None
+
+
 def without_repeat(disposition: Disposition, by: str) -> Disposition:
     """Replace a retry or a release with a dead letter, for a lease with a start marker."""
     failed = f"{NOT_REPEATED}; the run failed"
     match disposition:
+        case Released(error=ErrorInfo() as error):
+            return Rejected(Reason.MAX_ATTEMPTS, failed, error, by)
         case Released():
             error = ErrorInfo("Interrupted", "the worker stopped before the job had finished")
             return Rejected(Reason.MAX_ATTEMPTS, f"{NOT_REPEATED}; the run was stopped", error, by)

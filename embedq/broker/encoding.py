@@ -62,6 +62,7 @@ def row_from_draft(draft: Draft, now: int) -> Row:
         draft.unique_key,
         draft.unique_until_start,
         draft.max_delay_ms,
+        draft.enqueued_by,
     )
     return tuple.__new__(Row, values)  # a third of the cost of `Row(...)`
 

@@ -13,7 +13,7 @@ from embedq.broker import queue_defaults, registry
 from embedq.broker.acks import AckTask, ReleaseTask
 from embedq.broker.attempt_limits import JobLimits
 from embedq.broker.claim import ClaimRequest, ClaimResult, ClaimTask, run_claim
-from embedq.broker.core import ExclusiveOpsTask
+from embedq.broker.core import HANDLER_OF, ExclusiveOpsTask
 from embedq.broker.crash_reports import host_crash_summary
 from embedq.broker.declared_limits import DeclaredLimits
 from embedq.broker.deletion import drop_deleted
@@ -220,8 +220,9 @@ class Engine:
         Args:
             queue: The group's queue.
             name: The group's name.
-            start: Where a new group starts: "beginning", "end" or "auto". With "auto", the first
-                consumer group starts at the beginning and later groups start at the end.
+            start: Where a new group starts: "beginning", "end" or "auto". With "auto", it
+                receives the messages that another consumer group has not settled, or all messages
+                if no group has been consumed from.
 
         Raises:
             InvalidOption: `start` is invalid, or the name belongs to an offset group.
@@ -260,7 +261,8 @@ class Engine:
             raise body_too_large(queue, len(body), self.limits)
         if queue.policy.max_length is not None:
             return put_bounded(self, queue, [Draft(body, kind)])[0].seq
-        op = PutPlain(queue.id, int(self._time() * 1000), kind, [crc32(body), body], 1)
+        is_handler = HANDLER_OF.get() is not None
+        op = PutPlain(queue.id, int(self._time() * 1000), kind, [crc32(body), body], 1, is_handler)
         if queue.has_waiters or not self.writer.put(op, queue.put_applied):
             self.writer.run(PlainPut(self, queue, op, len(body)))
         return op.first
@@ -277,7 +279,7 @@ class Engine:
         items: list[int | bytes] = [0] * (2 * count)
         items[::2] = map(crc32, bodies)
         items[1::2] = bodies
-        op = PutPlain(queue.id, self.now_ms(), kind, items, count)
+        op = PutPlain(queue.id, self.now_ms(), kind, items, count, HANDLER_OF.get() is not None)
         if queue.has_waiters or not self.writer.put(op, queue.put_applied):
             self.writer.run(PlainPut(self, queue, op, sum(map(len, bodies))))
         return range(op.first, op.first + count)

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from embedq.broker.call_records import commit_once
-from embedq.broker.core import Core, StoreOnlyTask, emit_message_event
+from embedq.broker.core import Core, NamedGroup, StoreOnlyTask, emit_message_event
 from embedq.broker.failure_log import is_logging, job_of_message, log_expiry
 from embedq.broker.refill import discard_messages, recover_leases
 from embedq.broker.state import GroupState, QueueState
 from embedq.lifecycle import Reason
-from embedq.storage.ops import Cancel, Expire, Op, SetExpiry
+from embedq.storage.ops import Expire, ExpireWithoutGroup, Op, SetExpiry
 from embedq.storage.read import expiry, ranges
 from embedq.storage.writer import Task
+from embedq.support.log_entries import LogEntry
 
 EXPIRED_DETAIL: Final = "its time to live expired"
+#: Expiry adds no more dead letters to a queue without groups, which may never be consumed.
+UNGROUPED_DEAD_MAX: Final = 10_000
 #: The messages and body bytes of one commit.
 BATCH_SIZE: Final = 2_000
 _BATCH_BYTES: Final = 8 << 20
@@ -28,6 +32,13 @@ _CONGESTED_SIZE: Final = 500
 _LOGGED_MAX: Final = 100
 #: How long one scan may delay the other maintenance steps.
 _SLICE_S: Final = 0.1
+
+
+class _NoGroup(NamedTuple):
+    """Replaces the group in the events and log records of a queue that has none."""
+
+    queue: QueueState
+    name: str = ""
 
 
 class ExpireMessagesTask(Task):
@@ -48,13 +59,15 @@ class ExpireMessagesTask(Task):
     def prepare(self) -> Sequence[Op]:
         """Return one operation per group."""
         now = self._engine.now_ms()
-        self._cancels: list[tuple[QueueState, Cancel]] = []
+        self._ungrouped: list[tuple[QueueState, ExpireWithoutGroup]] = []
         self._expiries: list[tuple[GroupState, Expire]] = []
         self.leased: set[tuple[GroupState, int]] = set()
         for queue, candidates in self._by_queue.items():
             seqs = self._engine.store.query(partial(expiry.among, seqs=candidates, now=now))
-            if seqs and not queue.groups:  # a dead letter needs a group, so delete the messages
-                self._cancels.append((queue, Cancel(queue.id, seqs)))
+            if seqs and not queue.groups:
+                limit = max(UNGROUPED_DEAD_MAX - queue.dead, 0)
+                op = ExpireWithoutGroup(queue.id, seqs, now, EXPIRED_DETAIL, limit)
+                self._ungrouped.append((queue, op))
             for group in queue.groups:
                 if group.hold_ms is not None:
                     continue  # a reader must get the same rows each time it reads a range
@@ -62,23 +75,44 @@ class ExpireMessagesTask(Task):
                 self.leased.update((group, seq) for seq in group.leases.keys() & seqs)
                 if waiting := [seq for seq in seqs if seq not in group.leases]:
                     self._expiries.append((group, Expire(group.id, waiting, now, EXPIRED_DETAIL)))
-        return [op for _, op in (*self._cancels, *self._expiries)]
+        return [op for _, op in (*self._ungrouped, *self._expiries)]
 
     def apply(self) -> None:
         """Update the counts and the ready indexes."""
         engine = self._engine
-        for queue, cancel in self._cancels:
-            queue.count_removed(len(cancel.removed))
+        for queue, ungrouped in self._ungrouped:
+            queue.dead += len(ungrouped.moved)
+            queue.count_removed(len(ungrouped.seqs))
             queue.joiners.wake_all()
+            engine.job_waiters.wake(ungrouped.seqs)
+            self._report(_NoGroup(queue), ungrouped.moved)
+            if ungrouped.excess:
+                self._report_excess(queue, ungrouped.excess)
         for group, op in self._expiries:
             group.queue.dead += len(op.moved) - op.replaced
             group.count_settled(len(op.moved), op.removed)
             discard_messages(engine, group, op.moved)
             engine.job_waiters.wake(op.moved)
-            self._emit("expired", group, op.moved)
-            self._emit("dead", group, op.moved, reason=str(Reason.EXPIRED), detail=op.detail)
+            self._report(group, op.moved)
 
-    def _emit(self, name: str, group: GroupState, seqs: list[int], **fields: str) -> None:
+    def _report_excess(self, queue: QueueState, count: int) -> None:
+        events = self._engine.events
+        events.add("expired", queue.name, count)
+        if not queue.has_logged_expiry_limit:
+            queue.has_logged_expiry_limit = True
+            text = (
+                f"queue {queue.name!r} has no consumer group and {queue.dead} dead letters, so "
+                "further expired messages are deleted; to keep them, declare a group or purge "
+                "the dead letters"
+            )
+            fields = {"queue": queue.name}
+            events.log(LogEntry("embedq", logging.WARNING, text, fields=fields))
+
+    def _report(self, group: NamedGroup, seqs: list[int]) -> None:
+        self._emit("expired", group, seqs)
+        self._emit("dead", group, seqs, reason=str(Reason.EXPIRED), detail=EXPIRED_DETAIL)
+
+    def _emit(self, name: str, group: NamedGroup, seqs: list[int], **fields: str) -> None:
         events = self._engine.events
         more, summary = len(seqs) - 1 if len(seqs) > _LOGGED_MAX else 0, dict(fields)
         jobs: dict[int, str] = {}

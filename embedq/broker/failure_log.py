@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 
-from embedq.broker.core import Core
+from embedq.broker.core import Core, NamedGroup
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import GroupState
@@ -43,7 +43,7 @@ def log_dead_letter(
     _write(engine, group, op.seq, text, "dead", fields, job=job, error=error)
 
 
-def log_expiry(engine: Core, group: GroupState, seq: int, detail: str, job: str) -> None:
+def log_expiry(engine: Core, group: NamedGroup, seq: int, detail: str, job: str) -> None:
     """Log a message that was dead-lettered because it expired."""
     if _log.isEnabledFor(logging.WARNING):
         text = f"was dead-lettered: {Reason.EXPIRED} ({detail})"
@@ -91,7 +91,7 @@ def _attempt(attempt: int, limit: int) -> str:
 
 def _write(
     engine: Core,
-    group: GroupState,
+    group: NamedGroup,
     seq: int,
     text: str,
     event: str,
@@ -104,11 +104,12 @@ def _write(
         job = job_of_message(engine, group, seq)
     queue, id_ = group.queue.name, engine.ids.encode(seq)
     subject = f"message {id_} of job {job}" if job else f"message {id_}"
+    place = f"queue {queue!r}, group {group.name!r}" if group.name else f"queue {queue!r}"
     engine.events.log(
         LogEntry(
             _log.name,
             logging.WARNING if error is None else logging.ERROR,
-            f"queue {queue!r}, group {group.name!r}: {subject} {text}",
+            f"{place}: {subject} {text}",
             event,
             {"queue": queue, "group": group.name, "id": id_, "seq": seq, "handler": job, **fields},
             error,
@@ -117,7 +118,7 @@ def _write(
     )
 
 
-def job_of_message(engine: Core, group: GroupState, seq: int) -> str:
+def job_of_message(engine: Core, group: NamedGroup, seq: int) -> str:
     """Return the name of the job that a message or dead letter calls, or ""."""
     try:
         body = engine.store.query(lambda db: queries.call_body(db, group.queue.id, seq))

@@ -12,13 +12,20 @@ from embedq.broker.core import Core, ExclusiveCompositeTask, StoreOnlyTask
 from embedq.broker.dispositions import Rejected
 from embedq.broker.purge import PURGE_BATCH, collect_settled
 from embedq.broker.ready import ReadyIndex
-from embedq.broker.registry import FIRST, earlier_groups
+from embedq.broker.registry import is_consumed
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, GroupUse, QueueState
 from embedq.lifecycle import Reason
 from embedq.storage.ops import Op, RemoveGroup
 from embedq.storage.ops.bulk import GROUP_USAGE
-from embedq.storage.ops.groups import DeleteDeliveries, ForgetRemoval, group_mark
+from embedq.storage.ops.groups import (
+    DeleteDeliveries,
+    ForgetRemoval,
+    RecordHandled,
+    RecordRemovedName,
+    group_mark,
+    last_settled,
+)
 from embedq.storage.read import ranges
 from embedq.storage.read.scan import meta_by_id
 from embedq.storage.statements import KEPT_BACKLOG, REMOVED_GROUP
@@ -26,14 +33,18 @@ from embedq.storage.writer import Task
 
 
 class RemoveGroupTask(Task):
-    """Remove a group, with its deliveries of `seqs` and of its leased messages."""
+    """Remove a group, with its deliveries of `seqs` and of its leased messages.
+
+    `handled` is the seq for `RecordHandled`, or 0.
+    """
 
     exclusive = True  # the number of groups decides whether an ack deletes its message
 
-    def __init__(self, group: GroupState, seqs: Sequence[int] = ()) -> None:
+    def __init__(self, group: GroupState, seqs: Sequence[int] = (), handled: int = 0) -> None:
         super().__init__(64)
         self._group = group
         self._seqs = seqs
+        self._handled = handled
 
     def prepare(self) -> Sequence[Op]:
         """Return the operations, unless the group has already been removed."""
@@ -42,8 +53,15 @@ class RemoveGroupTask(Task):
             return ()
         kept_upto = 0
         if group.use >= GroupUse.IMPLIED:  # the backlog that no group has received must remain
-            kept_upto = group.floor if earlier_groups(group.queue, FIRST) else group.queue.last
-        return (RemoveGroup(group.id, [*self._seqs, *group.leases], kept_upto),)
+            kept_upto = group.floor if is_consumed(group.queue) else group.queue.last
+        ops: list[Op] = [RemoveGroup(group.id, [*self._seqs, *group.leases], kept_upto)]
+        if group.use is GroupUse.TEMPORARY:
+            return ops
+        if self._handled:
+            ops.append(RecordHandled(group.queue.id, self._handled))
+        if group.hold_ms is None:
+            ops.append(RecordRemovedName(group.queue.id, group.id, group.name))
+        return ops
 
     def apply(self) -> None:
         """Detach the group."""
@@ -105,7 +123,18 @@ def _restore_dead_letters(engine: Core, group: GroupState) -> Batches:
 def _removal_task(engine: Core, group: GroupState) -> RemoveGroupTask:
     # Some queries do not check the group of an open delivery or a suspension.
     seqs = engine.store.query(lambda db: ranges.in_progress(db, group.id, group.queue.spans()))
-    return RemoveGroupTask(group, seqs)
+    return RemoveGroupTask(group, seqs, _last_handled(engine, group))
+
+
+def _last_handled(engine: Core, group: GroupState) -> int:
+    """Return the last stored seq that a group has settled, if no consumer group will remain."""
+    queue = group.queue
+    if group.ack_deletes or (engine.counts_exact and not group.settled):
+        return 0
+    if any(each is not group and each.hold_ms is None for each in list(queue.groups)):
+        return 0
+    spans = queue.spans()
+    return engine.store.query(lambda db: last_settled(db, queue.id, group.id, group.floor, spans))
 
 
 def clean_up_groups(engine: Core) -> Batches:

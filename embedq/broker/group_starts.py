@@ -1,7 +1,7 @@
-"""Declarations of consumer groups, which decide who receives a queue's backlog.
+"""Declarations of consumer groups, which create them without consuming from them.
 
-A declared group does not count as used until it is consumed from. All groups that are declared
-before then start at the beginning, whatever their order and whichever process declares them.
+A group that embedq has created by itself is *implied*. Until it is consumed from, the
+application's declaration can still choose its start position.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from embedq.broker.core import Core
 from embedq.broker.monitoring.stats import ensure_exact_counts
 from embedq.broker.offsets import SeekTask
 from embedq.broker.refill import rebuild_index
-from embedq.broker.registry import FIRST, create_group, earlier_groups, ensure_group, find_group
+from embedq.broker.registry import DeclareGroupTask, ensure_group, find_group, is_consumed
 from embedq.broker.state import GroupState, GroupUse, QueueState
-from embedq.storage.ops import Op, SaveState
-from embedq.storage.ops.groups import RestoreSkipped, group_mark
-from embedq.storage.statements import SKIPPED
+from embedq.names import check_group_name
+from embedq.storage.ops import Op, Rewind, SaveState
+from embedq.storage.ops.groups import was_removed
 from embedq.storage.writer import Task
 
 
 class _SkipBacklogTask(Task):
-    """Move a group that an import has created to the end, where its declaration starts it."""
+    """Move an implied group to the end, where its declaration starts it."""
 
     exclusive = True  # `apply` rebuilds the ready index
 
@@ -40,24 +40,37 @@ class _SkipBacklogTask(Task):
         group, queue = self._group, self._group.queue
         for _, floor, settled in self._op.groups:
             group.floor, group.settled = floor, settled
-            queue.needs_collect |= bool(earlier_groups(queue, FIRST))
+            queue.needs_collect |= is_consumed(queue)
             rebuild_index(self._engine, group)
 
 
-def declare_in_host(
-    engine: Core, queue: QueueState, name: str, start: str, use: GroupUse
-) -> dict[str, int]:
+class _ImplyGroupTask(DeclareGroupTask):
+    """Create a group for a put, unless a group of its name was removed."""
+
+    def prepare(self) -> Sequence[Op]:
+        op = self._op
+        if self._engine.store.query(lambda db: was_removed(db, op.queue, op.name)):
+            return ()
+        return super().prepare()
+
+
+def imply_group(engine: Core, queue: QueueState, name: str, use: GroupUse) -> None:
+    """Create a group for a producer, unless it exists or was removed."""
+    check_group_name(name)
+    if find_group(queue, name) is None:
+        engine.prefetched.settle_finished(queue)
+        engine.writer.run(_ImplyGroupTask(engine, queue, name, "auto", use))
+    elif use is GroupUse.DECLARED:
+        ensure_group(engine, queue, name, "auto", use)
+
+
+def declare_group(engine: Core, queue: QueueState, name: str, start: str, use: GroupUse) -> None:
     """Run `Admin.declare_group`."""
-    skipped, existing = {}, find_group(queue, name)
-    if existing is not None and existing.use is GroupUse.IMPLIED and start == "end":
-        ensure_exact_counts(engine)
-        engine.writer.run(_SkipBacklogTask(engine, existing))
-    elif existing is None:
-        if earlier_groups(queue, start):
+    existing = find_group(queue, name)
+    if existing is not None and existing.use is GroupUse.IMPLIED:
+        if start == "end":
             ensure_exact_counts(engine)
-        skipped = create_group(engine, queue, name, start, use)
-    group = ensure_group(engine, queue, name, start, use)
-    if start == "beginning" and engine.store.query(lambda db: group_mark(db, group.id, SKIPPED)):
-        with engine.prefetched.recalled(queue):
-            engine.writer.run(SeekTask(engine, group, RestoreSkipped(group.id, 0)))
-    return skipped
+            engine.writer.run(_SkipBacklogTask(engine, existing))
+        elif start == "beginning" and queue.policy.retain_ms is not None:
+            engine.writer.run(SeekTask(engine, existing, Rewind(existing.id, 0)))
+    ensure_group(engine, queue, name, start, use)

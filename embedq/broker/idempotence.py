@@ -96,10 +96,11 @@ class _Batch:
 class IdempotentPuts(Task):
     """Store plain puts from any number of sessions, with their results, in one commit."""
 
-    __slots__ = ("_added", "_batches", "_engine", "_logs", "count")
+    __slots__ = ("_added", "_batches", "_engine", "_logs", "count", "uses_reserve")
 
-    def __init__(self, engine: Core) -> None:
+    def __init__(self, engine: Core, *, uses_reserve: bool = False) -> None:
         super().__init__()
+        self.uses_reserve = uses_reserve
         self._engine = engine
         self._batches: dict[tuple[QueueState, int], _Batch] = {}
         self._added: list[tuple[_Batch, int, int]] = []
@@ -131,6 +132,7 @@ class IdempotentPuts(Task):
         for batch in self._batches.values():
             if batch.count:
                 batch.op = PutPlain(batch.queue.id, now, batch.kind, batch.items, batch.count)
+                batch.op.uses_reserve = self.uses_reserve
                 batch.put = PlainPut(self._engine, batch.queue, batch.op, 0)
                 ops += batch.put.prepare()
                 for log, n, offset, count in batch.puts:

@@ -8,11 +8,12 @@ import msgspec
 
 from embedq.broker.core import Core, ExclusiveOpsTask
 from embedq.broker.encoding import check_batch, row_from_draft, truncate_text
-from embedq.broker.registry import FIRST, ensure_group
+from embedq.broker.registry import ensure_group
 from embedq.broker.state import GroupUse, QueueState
 from embedq.lifecycle import Outcome, Reason
 from embedq.message import AttemptRecord, Draft, ErrorInfo
 from embedq.storage.ops import AddDeadLetters, NewDeadLetter
+from embedq.storage.rows import NO_GROUP
 
 
 class ImportedLetter(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,13 +39,13 @@ def import_dead_letters(engine: Core, queue: QueueState, letters: Sequence[Impor
     check_batch(queue, [len(letter.message.body) for letter in letters], engine.limits)
     names = dict.fromkeys(letter.group for letter in letters if letter.group is not None)
     groups = {
-        name: ensure_group(engine, queue, name, FIRST, GroupUse.IMPLIED).id for name in names
+        name: ensure_group(engine, queue, name, "auto", GroupUse.IMPLIED).id for name in names
     }
     now = engine.now_ms()
     rows = [
         NewDeadLetter(
             row_from_draft(letter.message, now),
-            0 if letter.group is None else groups[letter.group],  # no group has the id 0
+            NO_GROUP if letter.group is None else groups[letter.group],
             letter.put_at,
             letter.died_at,
             letter.reason,

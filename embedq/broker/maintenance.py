@@ -35,6 +35,7 @@ from embedq.support.locks import new_lock
 from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
+    from embedq.storage.disk.space import DiskSpace
     from embedq.storage.verify import Verifier
 
 _log = logging.getLogger("embedq.maintenance")
@@ -291,10 +292,13 @@ class Maintenance:
             _log.exception("maintenance step %s failed", getattr(step, "__name__", step))
             self.last_error = error
 
+    @property
+    def _space(self) -> DiskSpace | None:
+        return getattr(self._engine.store, "space", None)  # only a store in a file has it
+
     def _check_disk_space(self) -> None:
-        space = getattr(self._engine.store, "space", None)  # absent for an in-memory store
-        if space is not None:
-            space.check()
+        if self._space is not None:
+            self._space.check()
 
     def _expire_leases(self) -> None:
         expire_leases(self._engine)
@@ -360,16 +364,17 @@ class Maintenance:
         self._compacted = floors
 
     def _save_or_compact(self) -> None:
-        """Periodically save the counts; release free pages unless the host is busy."""
+        """Periodically save the counts. A busy host releases free pages only on a low disk."""
         engine = self._engine
         activity = (engine.writer.commits, engine.store.last_seq)
         now = engine.monotonic()
         recent = sum(activity) - sum(self._last_activity)
+        is_low = self._space is not None and self._space.low
         if now - self._saved_at >= _SAVE_EVERY_S and activity != self._saved_activity:
             self._saved_at = now
             run_batches(engine, self._save_counts())
             self._saved_activity = (engine.writer.commits, engine.store.last_seq)
-        elif recent <= _LIGHT_ACTIVITY and self._last_activity != (-1, -1):
+        elif is_low or (recent <= _LIGHT_ACTIVITY and self._last_activity != (-1, -1)):
             self._release_pages(idle=not recent)
         self._last_activity = (engine.writer.commits, engine.store.last_seq)
 

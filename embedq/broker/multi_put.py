@@ -26,6 +26,7 @@ class MultiQueuePut(BoundedPut):
         super().__init__(engine, parts[0][0], (), 0, waiter)
         self.size = sum(put.size for _, put in parts)
         self.op = JoinRows(queue=0, put_at=0, rows=(), puts=[put.op for _, put in parts])
+        self.op.uses_reserve = True  # it stores nothing, so its parts decide
         self._parts = parts
         self._active: list[BoundedPut] = []
         #: The queue that caused the put to be refused.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Final
 
 from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
@@ -22,17 +21,14 @@ from embedq.message import default_attempts
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, MarkJobQueue, Op, Pause
-from embedq.storage.ops.groups import MarkGroup
+from embedq.storage.ops.groups import MarkGroup, first_awaited
 from embedq.storage.ops.scan_starts import stored_scan_starts
 from embedq.storage.read.job_cleanup import is_job_queue
 from embedq.storage.read.ranges import all_stored_gaps
 from embedq.storage.read.scan import meta_by_id
 from embedq.storage.rows import GroupRow, QueueRow
-from embedq.storage.statements import SKIPPED, SKIPPED_AT, UNUSED
+from embedq.storage.statements import UNUSED
 from embedq.storage.writer import Task
-
-#: Replaces the start position "auto" until an application has started. See `earlier_groups`.
-FIRST: Final = "first"
 
 
 class DeclareQueueTask(Task):
@@ -78,22 +74,26 @@ class DeclareGroupTask(Task):
         self._start = start
         self._use = use
         self._op = DeclareGroup(queue.id, name, 0)
-        #: The unsettled messages of other groups that the default position skips, by group name.
-        self.skipped: dict[str, int] = {}
 
     def prepare(self) -> Sequence[Op]:
         """Determine the start position under the lock, where no put can intervene."""
-        op, earlier = self._op, earlier_groups(self._queue, self._start)
-        op.floor = self._engine.store.last_seq if earlier or self._start == "end" else 0
-        op.spans = self._queue.spans()
-        others = [each for each in self._queue.groups if earlier and each.hold_ms is None]
-        unsettled = {each.name: each.waiting + len(each.leases) for each in others}
-        is_new = find_group(self._queue, op.name) is None
-        self.skipped = {name: count for name, count in unsettled.items() if count > 0 and is_new}
+        op, queue = self._op, self._queue
+        op.spans = queue.spans()
         op.marks = {UNUSED: int(self._use)} if self._use else {}
-        if self.skipped:
-            op.marks |= {SKIPPED: op.floor, SKIPPED_AT: self._engine.now_ms()}
+        op.floor = self._engine.store.last_seq if self._start == "end" else 0
+        op.only_unsettled = self._start == "auto" and self._may_store_settled()
+        if op.only_unsettled:
+            spans = queue.spans(min(group.floor for group in queue.groups))
+            first = self._engine.store.query(partial(first_awaited, queue=queue.id, spans=spans))
+            op.floor = self._engine.store.last_seq if first is None else first - 1
         return (op,)
+
+    def _may_store_settled(self) -> bool:
+        """Return whether a stored message can have been handled by all consumer groups."""
+        groups = [each for each in self._queue.groups if each.hold_ms is None]
+        if self._engine.counts_exact and not all(each.settled for each in groups):
+            return False
+        return is_consumed(self._queue)
 
     def apply(self) -> None:
         """Add the group to its queue."""
@@ -105,7 +105,7 @@ class DeclareGroupTask(Task):
                 events, count = self._engine.events, queue.stored
                 events.emit("stranded", queue=queue.name, group=row.name, count=count)
             add_group(self._engine, queue, row, self._use)
-            if not row.floor and (queue.stored or not self._engine.counts_exact):
+            if self._start != "end" and (queue.stored or not self._engine.counts_exact):
                 self._engine.maintenance.expiry.rescan()
             queue.joiners.wake_all()
 
@@ -246,14 +246,9 @@ def get_group(queue: QueueState, name: str) -> GroupState:
     return group
 
 
-def earlier_groups(queue: QueueState, start: str) -> list[GroupState]:
-    """Return the groups because of which a new group starts at the end.
-
-    With "auto", those are the declared groups. With `FIRST`, only those that have been consumed
-    from count. Offset groups never do.
-    """
-    counted = {"auto": GroupUse.DECLARED, FIRST: GroupUse.CONSUMED}.get(start, -1)
-    return [each for each in queue.groups if each.hold_ms is None and each.use <= counted]
+def is_consumed(queue: QueueState) -> bool:
+    """Return whether a consumer, `get` or listener has opened one of a queue's groups."""
+    return any(each.hold_ms is None and each.use is GroupUse.CONSUMED for each in queue.groups)
 
 
 def ensure_group(
@@ -261,7 +256,7 @@ def ensure_group(
 ) -> GroupState:
     """Return a consumer group, creating it if necessary. See `Engine.group`."""
     if find_group(queue, name) is None:
-        create_group(engine, queue, name, start, use)
+        _create_group(engine, queue, name, start, use)
     group = get_group(queue, name)
     if group.hold_ms is not None:
         raise InvalidOption(
@@ -277,18 +272,12 @@ def ensure_group(
     return group
 
 
-def create_group(
-    engine: Core, queue: QueueState, name: str, start: str, use: GroupUse
-) -> dict[str, int]:
-    """Create a consumer group unless it exists, and return `DeclareGroupTask.skipped`."""
+def _create_group(engine: Core, queue: QueueState, name: str, start: str, use: GroupUse) -> None:
     queue.check_exists()
     check_group_name(name)
-    if start != FIRST:
-        check_start(start)
+    check_start(start)
     engine.prefetched.settle_finished(queue)
-    task = DeclareGroupTask(engine, queue, name, start, use)
-    engine.writer.run(task)
-    return task.skipped
+    engine.writer.run(DeclareGroupTask(engine, queue, name, start, use))
 
 
 def check_start(start: object, allowed: Sequence[str] = ("auto", "beginning", "end")) -> None:

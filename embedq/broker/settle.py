@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from embedq.broker.acks import (
     AckTask,
     AckWithResultsTask,
+    DelayedReleaseTask,
     RejectTask,
     ReleaseTask,
     ReleaseToTailTask,
@@ -87,6 +88,8 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
                 results.setdefault(group, {})[lease] = disposition
             case Ack():
                 acked.setdefault(group, []).append(lease)
+            case Released(delay_s=delay_s) if delay_s:
+                tasks.append(DelayedReleaseTask(engine, lease, delay_s))
             case Released():
                 released.setdefault((group, _release_type(lease, disposition)), []).append(lease)
             case Nack(error, outcome=Outcome.CRASHED) if error is not None:

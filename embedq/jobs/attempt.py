@@ -129,7 +129,14 @@ def check_database(delivery: Delivery[Any]) -> None:
 
 
 def write_fenced(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:
-    """Call an RPC method that is fenced by the delivery's lease."""
+    """Call an RPC method that is fenced by the delivery's lease, and by its abandonment."""
+    if delivery.cancelled.requested == "timeout" and _is_abandoned(delivery):
+        raise _attempt_ended(delivery)  # a call that keeps its keys still has its lease
+    return write_leased(delivery, method, *args)
+
+
+def write_leased(delivery: Delivery[Any], method: Callable[..., R], *args: object) -> R:
+    """Like `write_fenced`, but also for a call that keeps its keys after its timeout."""
     check_supervisor(delivery)
     lease = delivery.lease
     while True:
@@ -140,6 +147,11 @@ def write_fenced(delivery: Delivery[Any], method: Callable[..., R], *args: objec
             if lease.counter == token:  # otherwise a new host has reissued the lease
                 _record_stale_write(delivery)  # the job may catch the exception
                 raise
+
+
+def _is_abandoned(delivery: Delivery[Any]) -> bool:
+    invocation = _invocation_of(delivery)
+    return invocation is not None and invocation.taken
 
 
 def _record_stale_write(delivery: Delivery[Any]) -> None:

@@ -111,7 +111,7 @@ class CallBatch:
                 f"and {limits.batch_bytes} bytes",
                 hint="split the calls into several batches; each batch is one transaction",
             )
-        self.options = options = list(map(_options, found))
+        options = list(map(_options, found))
         if any(map(_context, found)):  # calls with the same options and context share a draft
             examples = {(id(call.options), call.context): call for call in found}
             merged = {key: put_options(call) for key, call in examples.items()}

@@ -280,7 +280,6 @@ class JobContext:
             return report()
         return await asyncio.shield(self.scheduler().call(report))
 
-    @on_read(_note_origin)
     def step(self, name: str, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `embedq.step`, but also usable from threads that the job starts."""
         with PreserveError(self._enclosing()):
@@ -390,6 +389,14 @@ def _number(argument: str, value: float) -> float:
     raise InvalidOption(message, hint="pass text as message=", argument=argument)
 
 
+class RunContext(JobContext):
+    """The running attempt as its function sees it, which can pass `step` to a thread."""
+
+    __slots__ = ()
+
+    step = on_read(_note_origin)(JobContext.step)
+
+
 class HookContext(JobContext):
     """The running attempt as its `around_handler` hooks see it. They are never replayed."""
 
@@ -448,7 +455,7 @@ def _step_context() -> JobContext:
     if (context := job_in(CURRENT_JOB)) is not None:
         return context
     outer = job_in(ENCLOSING_JOB)  # that of `JobContext.step`, or of a hook
-    return outer if type(outer) is JobContext else JobContext(None, _NO_JOB)
+    return outer if isinstance(outer, RunContext) else JobContext(None, _NO_JOB)
 
 
 class StepFunction(Protocol):

@@ -25,7 +25,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.ids import MessageIds, is_outbox_id
-from embedq.jobs.encoding.values import UNTYPED, ValueCodec
+from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
@@ -33,6 +33,7 @@ from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
+from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_attributes
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from embedq.broker import redactor as redaction
     from embedq.broker.jobs import suspension, waiting
     from embedq.jobs import context as job_context, failures
-    from embedq.jobs.encoding import results
+    from embedq.jobs.encoding import results, signals
 else:
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
@@ -52,6 +53,7 @@ else:
     job_context = lazy_module("embedq.jobs.context", globals())
     failures = lazy_module("embedq.jobs.failures", globals())
     results = lazy_module("embedq.jobs.encoding.results", globals())
+    signals = lazy_module("embedq.jobs.encoding.signals", globals())
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
@@ -158,7 +160,8 @@ class JobHandle(Serializable, Generic[R]):
             InvalidPayload: The job has succeeded, but its result could not be stored or does not
                 match the annotation.
             TimeoutError: The job has not finished. It is not cancelled.
-            UsageError: The call would block the event loop that runs the job.
+            UsageError: The call would block the event loop that runs the job, or the job needs
+                consumers that the exit of this process has stopped.
         """
         runtime = self._broker.holder.runtime
         deadline = _deadline(_seconds(timeout))
@@ -185,6 +188,8 @@ class JobHandle(Serializable, Generic[R]):
         """Async variant of `result`. It does not occupy a thread while it waits."""
         import asyncio  # noqa: PLC0415  # lazy import
 
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
+
         runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
         if job_in(CURRENT_JOB) is not None and timeout != 0:
             self._warn_of_deadlock(await self._arecord(deadline))
@@ -193,9 +198,9 @@ class JobHandle(Serializable, Generic[R]):
         slots = wait_slots()
         while (record := await self._arecord(deadline)).state not in FINAL_STATES:
             if _is_in_job():
-                await asyncio.to_thread(self._unblock, record)
+                await to_thread_or_here(self._unblock, record)
             if check_at <= _monotonic() < deadline:
-                check_at = await asyncio.to_thread(self._warn_if_stalled, record)
+                check_at = await to_thread_or_here(self._warn_if_stalled, record)
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
@@ -208,8 +213,10 @@ class JobHandle(Serializable, Generic[R]):
     async def _await_relay(self) -> None:
         import asyncio  # noqa: PLC0415  # lazy import
 
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
+
         until = _monotonic() + _OUTBOX_POLL_S
-        while _monotonic() < until and await asyncio.to_thread(self._is_in_outbox):  # noqa: ASYNC110
+        while _monotonic() < until and await to_thread_or_here(self._is_in_outbox):  # noqa: ASYNC110
             await asyncio.sleep(_RELAY_POLL_S)
 
     def cancel(self, *, force: bool = False, cleanup: bool = False) -> bool:
@@ -264,7 +271,8 @@ class JobHandle(Serializable, Generic[R]):
 
         Args:
             name: The name of the signal.
-            value: Any value that can be encoded as JSON, such as a dataclass.
+            value: Any value that can be encoded as JSON, such as a dataclass. It keeps its
+                standard types, as the result of a job does.
             dedup_key: Identifies the event. For 30 days, or the queue's `dedup_window` if that is
                 longer, a signal with the same name and key returns True and has no effect, also
                 after `continue_as` or the job's end. A signal with a new key replaces no value.
@@ -276,10 +284,10 @@ class JobHandle(Serializable, Generic[R]):
 
         Raises:
             InvalidPayload: The value cannot be encoded.
-            LimitExceeded: The encoded value exceeds `signal_bytes`.
+            LimitExceeded: The JSON of the value exceeds `signal_bytes`.
         """
         backend = self._broker.backend
-        data = UNTYPED.encode(value, f"signal {short_repr(name)}", exact=False)
+        data = signals.encode_signal(value, f"signal {short_repr(name)}")
         suspension.check_signal(name, data, backend.limits)
         if dedup_key is not None:
             check_key(dedup_key, "dedup_key")
@@ -303,14 +311,14 @@ class JobHandle(Serializable, Generic[R]):
         return record or self._stored_record()
 
     async def _arecord(self, deadline: float) -> JobRecord:
-        import asyncio  # noqa: PLC0415  # lazy import
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
         outboxes = self._broker.holder.outboxes
         record: JobRecord | None = None
-        if outboxes and is_outbox_id(self.id) and await asyncio.to_thread(self._is_in_outbox):
+        if outboxes and is_outbox_id(self.id) and await to_thread_or_here(self._is_in_outbox):
             query = partial(outboxes.pending_job, self.id)
             record = await outboxes.acall(query, deadline, self._is_in_outbox)
-        return await asyncio.to_thread(self._stored_record) if record is None else record
+        return await to_thread_or_here(self._stored_record) if record is None else record
 
     def _stored_record(self) -> JobRecord:
         view = self._broker.holder.view
@@ -407,6 +415,10 @@ class JobHandle(Serializable, Generic[R]):
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")
             )
+        exit_waits = imported_module("embedq.broker.exit_waits")  # Every start imports it.
+        if exit_waits is not None and exit_waits.applies_to(self._broker.backend.path):
+            exit_waits.check_job(self._broker.backend, record)
+            seconds = min(seconds, exit_waits.POLL_S)
         return min(seconds, waiting.WAIT_MAX_S, WARN_AFTER_S)
 
     def _outcome(self, record: JobRecord) -> R:

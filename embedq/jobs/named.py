@@ -47,12 +47,12 @@ class NamedJob:
 
     async def aenqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
         """Async variant of `enqueue`."""
-        import asyncio  # noqa: PLC0415  # lazy import
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
         job = self.stub
         if not self._has_queue:
             transaction = await self._broker.holder.atransaction_for(job.transaction)
-            job = await asyncio.to_thread(self._with_queue, transaction)
+            job = await to_thread_or_here(self._with_queue, transaction)
         return self._untyped(await job.aenqueue(*args, **kwargs))
 
     def _with_queue(self, transaction: object) -> AnyJob:

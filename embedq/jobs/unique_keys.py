@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -12,6 +12,7 @@ from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.message import UniqueKey
 from embedq.names import check_key
+from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
 
 #: The `max_delay_ms` of a call whose delay can restart indefinitely.
 _NO_MAX_DELAY: Final = 1 << 53
@@ -59,6 +60,20 @@ def merge_options(
 def is_debounced(options: Mapping[str, Any]) -> bool:
     """Return whether the put options of a call debounce it."""
     return "unique_key" in options and options["unique_key"].debounce_ms is not None
+
+
+def with_caller(options: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Add the id of the running call to the unique keys, so that it can enqueue its successor."""
+    # Unlike `job_in`, this includes code that runs between the job's return and its ack.
+    job = CURRENT_JOB.get() or ENCLOSING_JOB.get()
+    if job is None or (delivery := job._delivery) is None:  # noqa: SLF001
+        return list(options)
+    shared = {id(each): each for each in options}  # calls with one object share a draft
+    for number, each in shared.items():
+        if "unique_key" in each and not is_debounced(each):
+            key = replace(each["unique_key"], enqueued_by=delivery.id)
+            shared[number] = {**each, "unique_key": key}
+    return [shared[id(each)] for each in options]
 
 
 def _required(key: UniqueKey | None, argument: str) -> UniqueKey:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from threading import current_thread, main_thread
 from types import FrameType
 
-from embedq.broker.stalls import HANDLER_OF
+from embedq.broker.core import HANDLER_OF
 from embedq.errors import UsageError
 from embedq.workers.running_job import (
     DIRECT_CALL,

@@ -9,7 +9,18 @@ from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, Literal, NamedTuple, NoReturn, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    NoReturn,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from embedq.broker.jobs.suspension import Children, WaitRequest
 from embedq.clock import parse_duration, to_ms
@@ -23,21 +34,26 @@ from embedq.errors import (
 )
 from embedq.jobs.call import JobCall
 from embedq.jobs.context import CURRENT_JOB, current_job
+from embedq.jobs.encoding.signals import decode_signal
 from embedq.jobs.encoding.values import ValueCodec, type_codec
 from embedq.jobs.unknown_threads import check_thread
+from embedq.jobs.workflows.blocks import mark_tasks, running_loop
 from embedq.jobs.workflows.call_digest import calls_differ, digest_calls, digest_to_store
 from embedq.jobs.workflows.children import checked_calls, child_results, stored_children
 from embedq.jobs.workflows.concurrency import finish_steps
 from embedq.jobs.workflows.continuation import continuation
 from embedq.jobs.workflows.mismatches import has_calls
 from embedq.jobs.workflows.starts import patch_applies
-from embedq.jobs.workflows.waits import JobSuspended, Waits
+from embedq.jobs.workflows.waits import CONTINUING, JobSuspended, Waits
 from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.workflows import WaitRecord
 from embedq.workers.hooks import PreserveError
 from embedq.workers.running_job import job_in
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -160,7 +176,7 @@ def first(
         timeout: How long to wait. None waits indefinitely.
 
     Returns:
-        The name and the JSON value of the signal, or the index and the result of the call.
+        The name and the value of the signal, or the index and the result of the call.
 
     Raises:
         JobFailed: The first child to end has failed, expired or was removed.
@@ -224,7 +240,8 @@ def wait_for(name: str, type: object = Any, *, timeout: Duration | None = None) 
 
     Args:
         name: The name of the signal, which also identifies the step within the job.
-        type: The type to decode the value to. By default, it is a plain JSON value.
+        type: The type to decode the value to. By default, a value from `JobHandle.signal` has its
+            standard types, and any other is plain JSON.
         timeout: How long to wait. None waits indefinitely.
 
     Returns:
@@ -255,7 +272,7 @@ def _wait_for(waits: Waits, name: str, kind: object, timeout: Duration | None) -
 
 def _signal_value(waits: Waits, wait: WaitRecord, codec: ValueCodec) -> object:
     try:
-        return codec.decode(wait.value or b"", f"signal {wait.signal!r}")
+        return decode_signal(codec, wait.value or b"", f"signal {wait.signal!r}")
     except InvalidPayload as error:
         error.hint = "send a valid signal to the failed job, then redrive it"
         if wait.value is None:  # it is damaged
@@ -332,10 +349,15 @@ def continue_as(call: JobCall[Any]) -> NoReturn:
         UsageError: No job is running, or `call` is not a plain call of the running job.
     """
     waits = _current_waits("continue_as")
-    _run(waits, partial(_continue_as, waits, call, is_main=current_job().task is None))
+    CONTINUING.set(waits.key)
+    task = current_job().task
+    loop = running_loop() if task is None else task.get_loop()
+    _run(waits, partial(_continue_as, waits, call, loop, is_main=task is None))
 
 
-def _continue_as(waits: Waits, call: JobCall[Any], *, is_main: bool) -> NoReturn:
+def _continue_as(
+    waits: Waits, call: JobCall[Any], loop: AbstractEventLoop | None, *, is_main: bool
+) -> NoReturn:
     waits.check_active()
     try:
         ending = continuation(waits.delivery, current_job().job, call)
@@ -346,8 +368,11 @@ def _continue_as(waits: Waits, call: JobCall[Any], *, is_main: bool) -> NoReturn
     journal.wait_count += 1
     if journal.state.cleanup == "continuation" and waits.cancellation is None:
         raise waits.cancelled()
-    # The job's own task might never receive the exception, and a cancellation replays this call.
-    if not is_main or journal.is_cleanup_requested():
+    if journal.is_cleanup_requested():  # the cancellation replays this call
+        waits.end_run(ending)
+    mark_tasks(waits.key, loop)
+    if not is_main:  # the job's own task might never receive the exception
+        waits.is_continued_elsewhere = True
         waits.end_run(ending)
     waits.continuation = waits.continuation or ending
     waits.unwinding = JobSuspended()
@@ -433,9 +458,10 @@ async def asleep(
 async def acontinue_as(call: JobCall[Any]) -> NoReturn:
     """Async variant of `continue_as`."""
     waits, scheduler = _current_waits("continue_as"), current_job().scheduler()
-    is_main = current_job().is_main_task()
+    is_main = current_job().task is None or current_job().is_main_task()
+    CONTINUING.set(waits.key)
     async with PreserveError(scheduler.operation("")):
-        await scheduler.call(partial(_continue_as, waits, call, is_main=is_main))
+        await scheduler.call(partial(_continue_as, waits, call, running_loop(), is_main=is_main))
 
 
 def _enter(waits: Waits, wait: _Wait[T]) -> T:

@@ -272,7 +272,9 @@ def _claim(part: Path, fd: int) -> None:
 
 def _busy(part: Path) -> StoreBusy:
     return StoreBusy(
-        f"another backup is writing {part}", hint="wait for it, or choose another target"
+        f"another backup is writing {part}",
+        hint="wait for it, or choose another target",
+        backup=str(part),
     )
 
 
@@ -336,7 +338,7 @@ def _translate_errors(step: _StepCallback, path: Path) -> Iterator[None]:
             hint = "run `embedq check` on the database; earlier backups are unchanged"
         elif isinstance(error, OSError) and is_in_use(error):
             hint = f"{IN_USE_HINT}; or choose another target"
-        raise type(what)(f"backup of {what.message}", hint=hint) from error
+        raise type(what)(f"backup of {what.message}", hint=hint, backup=str(path)) from error
 
 
 def _translate(error: Exception, what: str) -> StorageError | None:

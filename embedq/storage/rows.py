@@ -10,8 +10,14 @@ from embedq.policy import QueuePolicy
 
 #: The header that contains the original id of a redriven message.
 REDRIVEN_FROM = "redriven-from"
+#: The header that contains the name of the schedule that enqueued a job.
+SCHEDULE_HEADER = "embedq-schedule"
+#: The header of a job that had stored no step or wait when it was cancelled with cleanup.
+CANCELLED_HEADER = "embedq-cancelled"
 #: Selects the dead letter of a message in any group, including a removed one.
 ANY_GROUP = -1
+#: The group of a dead letter that expired or was imported without one. No group has this id.
+NO_GROUP = 0
 #: The outcome of a row that settles a message which its group must not receive. It is no history.
 EXCLUDED = Outcome.CANCELLED
 #: The due time in the latest delivery of a suspended job.
@@ -55,6 +61,7 @@ class Row(NamedTuple):
     unique_key: str | None = None
     unique_until_start: bool = False
     max_delay_ms: int | None = None
+    enqueued_by: str | None = None
 
 
 class DeliveryRow(NamedTuple):

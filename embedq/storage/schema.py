@@ -490,6 +490,18 @@ ALTER TABLE job_step_error ADD COLUMN parent TEXT;
 ALTER TABLE job_wait ADD COLUMN parent TEXT;
 -- JSON: the digests of the functions that have called the job's steps and waits.
 ALTER TABLE job_state ADD COLUMN code BLOB;
+-- The seq of the call that held the key when it enqueued this one.
+ALTER TABLE job_key ADD COLUMN predecessor INTEGER;
+-- JSON: the times in ms at which pauses began and ended, until their ticks have been skipped.
+ALTER TABLE schedule ADD COLUMN pauses BLOB;
+
+-- The runs of a schedule, besides `last_seq`, that can be unfinished.
+CREATE TABLE schedule_job (
+  seq      INTEGER PRIMARY KEY,
+  schedule TEXT NOT NULL,
+  enqueued INTEGER                         -- ms
+);
+CREATE INDEX schedule_job_name ON schedule_job (schedule);
 """
 
 
@@ -618,6 +630,7 @@ JOB_TABLES = (
     "job_step_error",
     "job_state",
     "job_log",
+    "schedule_job",
 )
 #: The job tables that have a result and its checksum.
 RESULT_TABLES = ("job", "job_step", "job_child", "job_signal", "job_step_error")
@@ -625,7 +638,7 @@ RESULT_TABLES = ("job", "job_step", "job_child", "job_signal", "job_step_error")
 
 def tables_of(version: int) -> tuple[str, ...]:
     """Return the tables that every file of a version has."""
-    later = {3: _VERSION_4 + _VERSION_5, 4: _VERSION_5}.get(version, "")
+    later = "".join((_VERSION_4, _VERSION_5, _VERSION_6)[max(version - 3, 0) :])
     tables = tuple(each for each in TABLES if f"CREATE TABLE {each} " not in later)
     return {1: FIRST_TABLES, 2: _SECOND_TABLES}.get(version, tables)
 

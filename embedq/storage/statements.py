@@ -94,6 +94,13 @@ UNSETTLED = exists(f"consumer_group g WHERE {_UNSETTLED_GROUP}")
 _IS_ORPHANED = f"NOT {exists('msg WHERE msg.seq=delivery.seq')}"
 
 
+def awaited(*conditions: str) -> str:
+    """Return the condition that a consumer group `g` has not settled the row of `msg`."""
+    is_consumer = "NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id)"
+    where = " AND ".join([_UNSETTLED_GROUP, is_consumer, *conditions])
+    return exists(f"consumer_group g WHERE {where}")
+
+
 @cache
 def delete_orphaned_deliveries(size: int) -> str:
     """Delete the deliveries of the given seqs whose message no longer exists."""
@@ -209,10 +216,7 @@ _DELIVERIES = f"SELECT {DELIVERY_COLUMNS} FROM delivery WHERE seq=? AND +attempt
 DELIVERIES = f"{_DELIVERIES} ORDER BY grp,attempt"
 DELIVERIES_OF = f"{_DELIVERIES} AND grp=? ORDER BY attempt"
 #: Like UNSETTLED, but ignoring offset groups.
-AWAITED = exists(
-    f"consumer_group g WHERE {_UNSETTLED_GROUP} "
-    "AND NOT EXISTS (SELECT 1 FROM meta WHERE key='held:'||g.id)"
-)
+AWAITED = awaited()
 #: Uses msg_expires.
 EXPIRED = (
     "SELECT expires,seq,queue FROM msg WHERE expires>? AND expires<=? "
@@ -253,7 +257,7 @@ FAILURES = "failures:"
 _FAILURES = f"(SELECT CAST(value AS BIGINT) FROM meta WHERE key='{FAILURES}'||consumer_group.id)"
 #: Prefix of the meta key that has the `GroupUse` of a group until a consumer uses it.
 UNUSED = "unused:"
-#: Prefixes of the meta keys that have the floor and time at which a new group skipped messages.
+#: Prefixes of meta keys that releases up to 0.10 wrote. They are deleted with their group.
 SKIPPED, SKIPPED_AT = "skipped:", "skipped_at:"
 GROUPS = (
     f"SELECT id,queue,name,floor,settled,{_HOLD},coalesce({_FAILURES},0) "
@@ -272,6 +276,10 @@ UNREPORTED = "unreported:"
 INTACT_IN_BOOT = "intact_in_boot"
 #: Prefix of the meta key that holds the queue of a removed group until its rows are deleted.
 REMOVED_GROUP = "removed_group:"
+#: Prefix of the meta keys "<queue>:<name>" that hold the id of a removed group.
+REMOVED_NAME = "removed_name:"
+#: Prefix of the meta key with the highest seq that a queue's removed last group had settled.
+HANDLED = "handled:"
 #: Prefix of the meta keys "<id>:<name>" that hold the id of a deleted queue whose keys remain.
 KEPT_KEYS = "deleted:keys:"
 _KEPT_KEYS_ROWS = f"FROM meta WHERE key>'{KEPT_KEYS}' AND key<'deleted:keys;'"

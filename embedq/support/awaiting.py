@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from types import FrameType, FunctionType, GeneratorType, MethodType
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard, cast
 from weakref import WeakKeyDictionary
 
 from embedq.support.imports import imported_module
@@ -92,6 +92,20 @@ def _coroutines(task: Task[Any]) -> Iterator[tuple[object, FrameType]]:
 def frames(task: Task[Any]) -> list[FrameType]:
     """Return the frames of a suspended task, the outermost first."""
     return [frame for _, frame in _coroutines(task)]
+
+
+def is_running(task: Task[Any]) -> bool:
+    """Return whether a task is executing. Any thread can call this."""
+    return bool(getattr(task.get_coro(), "cr_running", False))
+
+
+def handled_exception(task: Task[Any]) -> BaseException | None:
+    """Return what `sys.exception` would return in a suspended task."""
+    for coroutine, _ in reversed(list(_coroutines(task))):
+        # The exception that a coroutine is handling is the last of its referents.
+        if issubclass(type(last := gc.get_referents(coroutine)[-1]), BaseException):
+            return cast("BaseException", last)
+    return None
 
 
 def _module(frame: FrameType) -> str:

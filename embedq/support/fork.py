@@ -15,6 +15,7 @@ import weakref
 from typing import Any, Protocol, TypeVar
 
 from embedq.platform.processes import register_at_fork
+from embedq.support.imports import imported_module
 
 T = TypeVar("T")
 
@@ -154,3 +155,9 @@ def _in_child() -> None:
 
 
 register_at_fork(before=detect_fork, after_in_child=detect_fork)
+
+
+def is_multiprocessing_child() -> bool:
+    """Return whether `multiprocessing` has started this process, which can then skip `atexit`."""
+    multiprocessing = imported_module("multiprocessing")
+    return multiprocessing is not None and multiprocessing.parent_process() is not None

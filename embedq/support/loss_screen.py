@@ -4,12 +4,14 @@ The screen is conservative: `losses` decides about every body that it does not c
 all values at one position of an annotation together, across bodies, so that its loops run in C.
 """
 
+import gc
 import os
+import sys
 import types
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import time
 from enum import Enum, IntEnum, auto
-from functools import lru_cache, partial, reduce
+from functools import cache, lru_cache, partial, reduce
 from itertools import chain, permutations
 from operator import attrgetter, iadd
 from typing import Any, Final, Literal, NamedTuple, get_args
@@ -33,6 +35,11 @@ from embedq.support.type_hints import (
 
 _NUMBERS: Final = (int, float, bool)
 _CLASSES_MAX: Final = 256  # per screen, because classes can be generated from data
+#: From this number of values, a function that checks all of them is worth its fixed cost.
+_MANY: Final = 64
+_JSON_SCALARS: Final = list[str | int | float | bool | None]
+#: A column that no screen clears.
+_DOUBTFUL: Final = (object(),)
 
 
 class Verdict(IntEnum):
@@ -84,11 +91,17 @@ class Screen:
                 try:
                     for select, inner in parts:
                         selected = select(group)
+                        if len(selected) >= _MANY and inner.has_only_json_scalars(selected):
+                            continue
                         if not inner.leaves.issuperset(map(type, selected)):
                             pending.append((inner, selected))
                 except (AttributeError, IndexError):  # an unset field, or a short tuple
                     return Verdict.UNKNOWN
         return verdict
+
+    def has_only_json_scalars(self, _values: Collection[object], /) -> bool:
+        """Return whether a fast check clears the values as strings, numbers, booleans or None."""
+        return False
 
     def add_plan(self, cls: type) -> _Plan:
         """Make and cache the plan for the instances of `cls`."""
@@ -114,6 +127,13 @@ class _AnnotationScreen(Screen):
         self._is_open = Any in self._members
         self._is_decoded = is_decoded and not self._is_open
 
+    def has_only_json_scalars(self, values: Collection[object], /) -> bool:
+        try:
+            msgspec.convert(values, _JSON_SCALARS)  # faster than a call of `type` for each
+        except (ValueError, msgspec.ValidationError):  # a Decimal is converted to a float
+            return False
+        return True
+
     def _plan(self, cls: type) -> _Plan:
         if issubclass(cls, Enum | str | int | float | os.PathLike):
             return _Plan()
@@ -123,7 +143,7 @@ class _AnnotationScreen(Screen):
             members = [each for each in self._members if each is not types.NoneType]
             return _Plan() if all(each in BINARY_TYPES for each in members) else _UNKNOWN
         if issubclass(cls, dict):
-            plan = self._dict_plan()
+            plan = self._dict_plan(cls)
         elif issubclass(cls, ARRAY_TYPES):
             plan = self._array_plan()
         else:
@@ -147,7 +167,7 @@ class _AnnotationScreen(Screen):
     def _inner(self, annotation: object) -> Screen:
         return screen_for(annotation, is_decoded=self._is_decoded)
 
-    def _dict_plan(self) -> _Plan:
+    def _dict_plan(self, cls: type) -> _Plan:
         members = [Any] if self._is_open else self._containers(Mapping)
         if len(members) != 1 or (self._is_decoded and self._is_ambiguous()):
             return _UNKNOWN
@@ -159,7 +179,10 @@ class _AnnotationScreen(Screen):
         keys = plain_members(key_type(members[0]))
         is_exact = len(keys) == 1 and class_of(keys[0]) not in (Any, time, Literal)
         key_screen = Screen(keys if is_exact else [str])
-        return _Plan([(_keys, key_screen), (_values, self._inner(item_type(members[0], None)))])
+        inner = self._inner(item_type(members[0], None))
+        if cls is dict and str in key_screen.leaves and _can_use_referents():
+            return _Plan([(partial(_values_of_text_keys, key_screen), inner)])
+        return _Plan([(_keys, key_screen), (_values, inner)])
 
     def _array_plan(self) -> _Plan:
         not_arrays = [*self._containers(Mapping), str, *BINARY_TYPES]
@@ -249,6 +272,35 @@ def _values(dicts: Sequence[dict[object, object]]) -> Collection[object]:
     if len(dicts) == 1:
         return dict.values(dicts[0])
     return list(chain.from_iterable(map(dict.values, dicts)))
+
+
+def _values_of_text_keys(
+    keys: Screen, dicts: Sequence[dict[object, object]]
+) -> Collection[object]:
+    """Return the values of built-in dicts, or `_DOUBTFUL` unless `keys` clears their keys."""
+    if len(dicts) >= _MANY:
+        values = gc.get_referents(*dicts)  # several times faster than iterating over each dict
+        if len(values) == sum(map(len, dicts)):
+            return values
+    found = _keys(dicts)
+    if keys.leaves.issuperset(map(type, found)) or keys.assess([*found]) is Verdict.CLEAR:
+        return _values(dicts)
+    return _DOUBTFUL
+
+
+@cache
+def _can_use_referents() -> bool:
+    """Return whether the referents of a dict are its values, and its keys if one is not a str.
+
+    This depends on the interpreter. The dict of an instance has a layout of its own.
+    Without the GIL, `gc.get_referents` stops every thread, and waits for those in a long C call.
+    """
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        return False
+    instance = type("Probe", (), {})()
+    instance.a = b""
+    probes = [vars(instance), {"a": b""}, {"a": b"", 1: b""}]
+    return [len(gc.get_referents(each)) for each in probes] == [1, 1, 4]
 
 
 def _values_at(key: str, dicts: Sequence[dict[str, object]]) -> list[object]:

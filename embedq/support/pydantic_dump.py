@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator, Mapping, Set as AbstractSet
 from contextlib import suppress
 from enum import Enum, auto
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
@@ -92,6 +92,12 @@ def serialized_fields(cls: type) -> set[str]:
         if not named.isdisjoint({name, "*"})
         or any(type(each).__name__ in _SERIALIZERS for each in field.metadata)
     }
+
+
+def has_serializer(annotation: object) -> bool:
+    """Return whether the metadata in an annotation decides the JSON form of a value."""
+    is_serializer = type(annotation).__name__ in (*_SERIALIZERS, "EncodedBytes")
+    return is_serializer or any(map(has_serializer, get_args(annotation)))
 
 
 def may_lose_fields(cls: type) -> bool:

@@ -78,7 +78,15 @@ class Deferred(type):
             decoded = cls._parse(msgspec.json.encode(value))
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from error  # msgspec then appends the outer path
-        return decoded.build() if isinstance(decoded, _Fields) else decoded
+        return _built(decoded)
+
+    def convert(cls, value: object, hook: _Hook) -> object:
+        """A slower `decode` for a value in which objects such as datetimes have replaced text."""
+        return _built(msgspec.convert(value, cls.first_level(), str_keys=True, dec_hook=hook))
+
+
+def _built(decoded: object) -> object:
+    return decoded.build() if isinstance(decoded, _Fields) else decoded
 
 
 def _deferred(annotation: object) -> Deferred:

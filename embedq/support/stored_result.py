@@ -1,4 +1,4 @@
-"""The stored form of the result of a job or a step: JSON, and an optional trailer.
+"""The stored form of the result of a job or a step, or of a signal: JSON, and an optional trailer.
 
 The trailer holds what a Python reader needs besides the JSON. It can describe hidden values, so
 nothing displays it. It follows an ASCII record separator, which JSON cannot contain.
@@ -11,6 +11,8 @@ from typing import Any, Final, Literal
 import msgspec
 
 SEPARATOR: Final = 0x1E
+#: The maximum size of a value with its marks and its trailer.
+STORED_BYTES_MAX: Final = 8 << 20
 #: What status reports show for a result that `is_unstored`.
 UNSTORED_MESSAGE: Final = "the job succeeded, but its result could not be stored"
 

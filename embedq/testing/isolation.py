@@ -2,14 +2,16 @@
 
 import os
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from embedq.app.backend import BackendHolder
-from embedq.app.broker import all_brokers
-from embedq.app.runtime import Runtime
+from embedq.app.broker import Broker, all_brokers
+from embedq.app.runtime import Runtime, django_test_directory
 from embedq.app.settings import TEST_DIRECTORY
+from embedq.broker.host import MEMORY
 from embedq.workers import django_databases
 
 
@@ -31,6 +33,7 @@ def temporary_databases() -> Iterator[Path]:
 @contextmanager
 def redirect(runtime: Runtime) -> Iterator[Path]:
     """Redirect all brokers, and restore the enclosing redirection, if any, on exit."""
+    django_test_directory()  # It encloses this redirection.
     _reset_brokers()
     with ExitStack() as stack:
         directory = stack.enter_context(
@@ -43,6 +46,22 @@ def redirect(runtime: Runtime) -> Iterator[Path]:
         yield Path(directory)
 
 
+def isolate_django_test(*, has_databases: bool) -> None:
+    """In Django's test environment, close the brokers that were opened before it began.
+
+    With `has_databases`, also describe Django's test databases to subprocesses.
+    """
+    if threading.current_thread() is not threading.main_thread():  # A handler cannot stop them.
+        return
+    if (directory := django_test_directory()) is None:
+        return
+    earlier = [broker for broker in all_brokers() if broker.holder.test_directory != directory]
+    # A broker in memory is already temporary, and a reset would lose its messages.
+    _reset_brokers([x for x in earlier if x.holder.current is None or x.holder.path != MEMORY])
+    if has_databases:
+        django_databases.save(os.environ[TEST_DIRECTORY])
+
+
 def _activate(directory: str | None, runtime: Runtime) -> None:
     BackendHolder.runtime = runtime
     if directory is None:
@@ -51,8 +70,9 @@ def _activate(directory: str | None, runtime: Runtime) -> None:
         os.environ[TEST_DIRECTORY] = directory
 
 
-def _reset_brokers() -> None:
-    brokers = [b for b in all_brokers() if b.holder.current is None or not b.holder.is_forked]
+def _reset_brokers(brokers: list[Broker] | None = None) -> None:
+    brokers = all_brokers() if brokers is None else brokers
+    brokers = [b for b in brokers if b.holder.current is None or not b.holder.is_forked]
     # Callbacks run in reverse order: all handlers stop before any broker can be opened again.
     with ExitStack() as stack:
         for broker in brokers:

@@ -9,7 +9,7 @@ Modules by subject:
 - Pools: `thread_pool`, `task_pool`, `process_pool`.
 - Claiming messages: `claims`, `shared_claims`, `prefetch`, `permit_window`, `linger`.
 - Calling a handler: `runner`, `invocation`, `batches`, `outcomes`, `timeout_monitor`,
-  `cancellation_watch`.
+  `timed_out_calls`, `debugger`, `cancellation_watch`, `exit_refusals`.
 - Supervising worker processes: `worker_handle`, `worker_status`, `open_files`.
 - Inside a worker process: `worker_process`, `worker_context`, `worker_loop`, `replacement`.
 - Importing the application in a worker process: `origin`, `main_module`, `hook_loading`.

@@ -18,6 +18,7 @@ from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
+from embedq.message import ErrorInfo
 from embedq.propagation import common_headers, context_with, current_headers
 from embedq.support.locks import new_lock
 from embedq.support.log_entries import LogEntry, format_error
@@ -101,6 +102,10 @@ class AttemptLog:
         previous, logged = None, False
         for lease, outcome in settlements:
             with suppress(Exception):  # A broken log handler must not prevent settlement.
+                if isinstance(outcome, Released) and outcome.error is not None and lease.is_held:
+                    logged = True
+                    self._log_store_failure(lease, outcome.error, outcome.delay_s, seconds)
+                    continue
                 # The outcome of a lost lease, as after a cancellation, will be ignored.
                 if not (isinstance(outcome, Nack | Rejected) and lease.is_held):
                     if self.wants_all():
@@ -121,6 +126,23 @@ class AttemptLog:
                 if self.wants_all():
                     self._log_suspended(invocation, seconds)
                 self._log_ignored(invocation, exception, seconds)
+
+    def _log_store_failure(
+        self, lease: Lease, error: ErrorInfo, delay_s: float, seconds: float
+    ) -> None:
+        if not self._admit():
+            return
+        attempt = _Attempt(self._backend, self._spec, lease, seconds)
+        summary = _summary((error.type, error.message, ""))
+        text = (
+            f"{_prefix(self._spec, attempt.name)} could not use the database for message "
+            f"{attempt.id}; retrying in {delay_s:g} s without using an attempt: {summary}"
+        )
+        fields = attempt.fields | {"error": summary}
+        entry = LogEntry(
+            _failures.name, logging.WARNING, text, "handler_failed", fields, job=attempt.job
+        )
+        self._write(entry, None)
 
     def _log_suspended(self, invocation: Invocation, seconds: float) -> None:
         for delivery in invocation.deliveries:

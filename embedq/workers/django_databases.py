@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from embedq.platform.retry import replace_file
 from embedq.support.imports import imported_module
 
 _ADDRESS: Final = ("NAME", "HOST", "PORT", "USER")
@@ -54,7 +55,7 @@ def _text(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def _is_test_process() -> bool:
+def is_test_process() -> bool:
     """Return whether `setup_test_environment` is active, as under every Django test runner."""
     state = getattr(imported_module("django.test.utils"), "_TestState", None)
     return hasattr(state, "saved_data")
@@ -62,7 +63,7 @@ def _is_test_process() -> bool:
 
 def of_current_test() -> Databases:
     """Describe the databases of the Django test that runs in, or has started, this process."""
-    if not _is_test_process():
+    if not is_test_process():
         return _received
     from django.db import connections  # noqa: PLC0415  # optional dependency
 
@@ -160,11 +161,13 @@ def _problem(alias: str, database: Database, own: dict[str, Any]) -> str | None:
 def save(directory: str | os.PathLike[str]) -> None:
     """Describe the current test's databases to subprocesses, in a private directory."""
     if databases := of_current_test():
-        Path(directory, _FILE_NAME).write_bytes(msgspec.json.encode(databases))
+        draft = Path(directory, os.urandom(8).hex())  # A subprocess may be reading the file.
+        draft.write_bytes(msgspec.json.encode(databases))
+        replace_file(draft, Path(directory, _FILE_NAME))
 
 
 def use_saved(directory: str) -> None:
     """Apply what `save` has written, unless this is the test process."""
     file = Path(directory, _FILE_NAME)
-    if not _is_test_process() and file.exists():
+    if not is_test_process() and file.exists():
         use(msgspec.json.decode(file.read_bytes(), type=Databases), only_real=True)

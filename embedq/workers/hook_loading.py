@@ -12,8 +12,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from typing import Final
 
+from embedq.errors import UsageError
 from embedq.platform.signals import alarm
 from embedq.workers.hooks import PROPAGATE, HookReference, Hooks
+from embedq.workers.main_module import MainModule
 from embedq.workers.origin import Origin
 from embedq.workers.worker_context import EXIT_UNGUARDED
 
@@ -26,11 +28,15 @@ _NO_ORIGIN: Final = (
 )
 
 
-def load_hooks(hooks: Hooks, expected: Sequence[HookReference]) -> dict[str, str]:
-    """Make `hooks` match the application's, and return the reason for each hook that is missing.
+def load_hooks(
+    hooks: Hooks, expected: Sequence[HookReference], main: MainModule | None = None
+) -> None:
+    """Make `hooks` match the application's, whose `__main__.py` is `main`.
 
-    A module or factory that fails is skipped, because the handlers may not need its hooks.
+    Raises:
+        UsageError: A hook is missing, so the worker must not run handlers.
     """
+    expected = [each for each in expected if not each.is_nested]
     attempted: list[Origin] = []
     reasons: dict[str, str] = {}
     for reference in expected:
@@ -52,10 +58,16 @@ def load_hooks(hooks: Hooks, expected: Sequence[HookReference]) -> dict[str, str
         elif _needs_origin(reference, hooks, expected):
             attempted.append(origin)
             reasons[str(origin)] = _load(origin, hooks, may_block=reference.is_importing)
+    if main is not None and any(x.may_load and not x.origin for x in _missing(hooks, expected)):
+        main.load(required=False)
     _sort(hooks, expected)
-    return {
-        each.label: reasons.get(str(each.origin), _NO_ORIGIN) for each in _missing(hooks, expected)
-    }
+    if missing := _missing(hooks, expected):
+        first, *others = missing
+        also = f" (and {', '.join(each.label for each in others)})" if others else ""
+        raise UsageError(
+            f"a worker process needs the application's hook {first.label}{also}",
+            hint=reasons.get(str(first.origin), _NO_ORIGIN),
+        )
 
 
 def _needs_origin(
@@ -118,9 +130,16 @@ def _numbered(references: Iterable[HookReference]) -> list[tuple[str, int]]:
 
 
 def _missing(hooks: Hooks, expected: Sequence[HookReference]) -> list[HookReference]:
-    present = set(_numbered(hooks.references()))
-    pairs = zip(_numbered(expected), expected, strict=True)
-    return [each for key, each in pairs if key not in present]
+    references = hooks.references()
+    present = set(_numbered(references))
+    # The application can have a function twice, or under another name, as after it has imported
+    # its main script as a module.
+    defined = {(each.kind, each.definition) for each in references if each.definition}
+    return [
+        each
+        for key, each in zip(_numbered(expected), expected, strict=True)
+        if key not in present and (each.kind, each.definition) not in defined
+    ]
 
 
 def _sort(hooks: Hooks, expected: Sequence[HookReference]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import operator
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -13,10 +14,11 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
 from contextvars import ContextVar, copy_context
 from functools import partial
-from types import FrameType, TracebackType
+from types import FrameType, FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -38,6 +40,8 @@ _T = TypeVar("_T")
 _HookT = TypeVar("_HookT", bound=Hook)
 _APPLICATION: Final = "init_app"
 PROPAGATE: Final = "propagate"
+#: The hooks of the broker whose start or stop hook is running.
+_CALLING: Final[ContextVar[Hooks | None]] = ContextVar("embedq_calling_hooks", default=None)
 
 
 class HookReference(NamedTuple):
@@ -50,6 +54,10 @@ class HookReference(NamedTuple):
     is_importing: bool = False
     #: Whether a worker may run the origin, which can have other side effects, to get the hook.
     may_load: bool = False
+    #: Whether another hook registered it. A worker calls that hook too, which decides for itself.
+    is_nested: bool = False
+    #: Identifies a function without state, even if its module was executed more than once.
+    definition: str | None = None
 
     @property
     def label(self) -> str:
@@ -80,6 +88,8 @@ class Hooks:
         self.variables: Variables = ()
         #: Whether there are such functions or variables.
         self.encloses_handlers = False
+        #: Called after a new hook is registered, which running worker processes lack.
+        self.on_register: list[Callable[[], object]] = []
         self._interrupts: Interrupts | None = None
         #: The context variables that the start hooks have set.
         self._start_values: dict[ContextVar[Any], object] = {}
@@ -104,7 +114,7 @@ class Hooks:
         return hook
 
     def propagate(self, variable: ContextVar[Any]) -> None:
-        """Register a context variable. As for a hook, a worker process that lacks it says so."""
+        """Register a context variable. As for a hook, a worker process cannot start without it."""
         self._register(PROPAGATE, variable.get, may_load=False, name=variable.name)
 
     @property
@@ -127,7 +137,12 @@ class Hooks:
 
     def _register(self, kind: str, hook: Hook, *, may_load: bool, name: str = "") -> None:
         reference = HookReference(
-            kind, name or _name_of(hook), current_origin(), may_load=may_load
+            kind,
+            name or _name_of(hook),
+            current_origin(),
+            may_load=may_load,
+            is_nested=_CALLING.get() is self,
+            definition=_definition_of(hook),
         )
         new = Registration(hook, reference, current_factory_call())
         for known in self.registrations:
@@ -141,8 +156,11 @@ class Hooks:
             # Only the innermost application context has an effect.
             if kind == _APPLICATION or (_is_app_context(hook) and _is_app_context(known.hook)):
                 self.set_registrations(new if h is known else h for h in self.registrations)
-                return
-        self.set_registrations([*self.registrations, new])
+                break
+        else:
+            self.set_registrations([*self.registrations, new])
+        for callback in list(self.on_register):
+            callback()
 
     def set_registrations(self, registrations: Iterable[Registration]) -> None:
         """Replace all hooks. Running handlers keep the previous ones."""
@@ -177,6 +195,15 @@ class Hooks:
     def _application_context(self) -> AbstractContextManager[object]:
         context: Hook = next(iter(self._of_kind(_APPLICATION)), nullcontext)
         return cast("AbstractContextManager[object]", context())
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        token = _CALLING.set(self)
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # An abandoned coroutine is closed in another context.
+                _CALLING.reset(token)
 
     @property
     def uses_loop(self) -> bool:
@@ -240,14 +267,14 @@ class Hooks:
             run_sync(partial(self._call_hook, hook))
 
     def _call_hook(self, hook: Hook) -> None:
-        with self._application_context():
+        with PreserveError(self._calling()), self._application_context():
             hook()
 
     async def _await_hook(self, hook: Hook) -> None:
         import asyncio  # noqa: PLC0415 - only async hooks load it
 
         try:
-            with self._application_context():
+            with PreserveError(self._calling()), self._application_context():
                 await hook()
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is not None and task.cancelling():
@@ -323,6 +350,17 @@ def _name_of(hook: Hook) -> str:
     named = function if hasattr(function, "__qualname__") else type(function)
     module = getattr(named, "__module__", None) or "builtins"
     return f"{module.replace('__mp_main__', '__main__')}.{named.__qualname__}"
+
+
+def _definition_of(hook: Hook) -> str | None:
+    """Return the place where a function is defined, unless it has state of its own."""
+    function = inspect.unwrap(hook) if isinstance(hook, FunctionType) else None
+    if not isinstance(function, FunctionType):
+        return None
+    if function.__closure__ or function.__defaults__ or function.__kwdefaults__:
+        return None
+    code = function.__code__
+    return f"{os.path.realpath(code.co_filename)}:{code.co_firstlineno}:{code.co_qualname}"
 
 
 def _check_hook(name: str, hook: Hook, *, may_yield: bool = False) -> None:

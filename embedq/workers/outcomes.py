@@ -9,7 +9,14 @@ from typing import Final
 
 import msgspec
 
-from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected, timeout_rejection
+from embedq.broker.dispositions import (
+    ACK,
+    Disposition,
+    Nack,
+    Rejected,
+    release_for,
+    timeout_rejection,
+)
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry
@@ -67,6 +74,7 @@ class OutcomePolicy:
 
         SystemExit and KeyboardInterrupt only fail the attempt; they do not stop the process.
         After a timeout, the type of the exception depends on the pool, so the policy ignores it.
+        A temporary failure of the store releases the message, whatever the policy.
         """
         decision = decision_in(error)
         if decision is not None:
@@ -74,6 +82,8 @@ class OutcomePolicy:
         info = describe_error(error, self._limits, redact)
         if has_timed_out:
             return self._after_timeout(info, attempt_info)
+        if (release := release_for(error)) is not None:
+            return release
         if self.policy.gives_up(error):
             detail = f"{info.type} is not retryable: {info.message}"
             return Rejected(Reason.REJECTED, _truncate(detail), info, REJECTED_BY)

@@ -1,8 +1,9 @@
 """Decides whether a worker process may run further calls after a timeout or an abort.
 
 An interruption can leave an object that calls share, such as a connection, in the middle of a
-request. A job's error handling sees a timeout, and a job that fills a cache on first use might
-never finish in a new process. After a timeout, the process is therefore kept until a call fails.
+request. The next call could then read the previous reply, so a timeout always replaces the
+process. If an abort has only cancelled a task, or has found the call ended, the process is kept
+until a call fails.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class ReplacementPolicy:
     def __init__(self) -> None:
         #: Why the process must start no further call, or "" if it can continue.
         self.reason = ""
-        #: The jobs, or None for a consumer, that have not succeeded since their interruption.
+        #: The jobs, or None for a consumer, that have not succeeded since their abort.
         self.interrupted: set[str | None] = set()
 
     def require_after_abort(self) -> None:
@@ -31,6 +32,9 @@ class ReplacementPolicy:
 
     def record(self, invocation: Invocation, settlements: Settlements) -> None:
         """Record a call that was interrupted, or that has ended while `interrupted` has items."""
+        if invocation.cancel_reason == "timeout":
+            self.reason = "a timeout"
+            return
         if invocation.cancel_reason is not None:
             self.interrupted.add(invocation.route.job)
             return

@@ -148,9 +148,9 @@ class WorkerStatus:
 class Notification(msgspec.Struct, frozen=True, array_like=True):
     """A message from a worker to its pool.
 
-    `kind` is "ready", "event", "log", "recycle", "status" (the shared memory has changed), "hook"
-    (a hook is missing), "deleted" (the group), "released" or "refused" (startup failed, for good
-    if "final" is true). `text` is the event name, hook, count or reason. The field "summary" of
+    `kind` is "ready", "event", "log", "recycle", "status" (the shared memory has changed),
+    "deleted" (the group), "released" or "refused" (startup failed, for good if "final" is true).
+    `text` is the event name, count or reason. The field "summary" of
     "refused" is the reason without a traceback. The `fields` of "log" are those of a `LogEntry`.
     "recycle" means that the worker has reached a limit, and "near_limit" that it soon will.
     "urlconf" means that it exits because it cannot import Django's URLconf.

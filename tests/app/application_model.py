@@ -9,9 +9,7 @@ This module does not need pytest, so that a subprocess can run it on an earlier 
 
 import itertools
 import json
-import logging
 import random
-import re
 import string
 import threading
 from collections import Counter
@@ -30,7 +28,7 @@ from tests.processes import TIMEOUT_S
 
 #: The parts of a scenario that can be left out, to test one subject alone.
 #: redrive: redrives of dead letters.
-#: backlog: first groups in any order, imports, and `get --no-ack` for a group that does not exist.
+#: backlog: new groups at any position, imports, and `get --no-ack` for a missing group.
 #: retry: a `RetryPolicy` on the queue or a consumer.
 #: keys: ordering keys.
 #: batches: consumers with `batch`, `batch_per_key` and `linger`.
@@ -106,8 +104,6 @@ class Message:
     key: str | None
     #: The groups that have not settled the message, with the attempts that each has used.
     waiting: dict[str, int] = field(default_factory=dict)
-    #: The groups that started after the message because of start="auto".
-    skipped_by: set[str] = field(default_factory=set)
     #: The groups that did not receive the message because it is the redrive of other groups.
     excluded: set[str] = field(default_factory=set)
     #: Increases in put order. A redrive puts a new message.
@@ -138,8 +134,10 @@ class Model:
         self.queue_limit = DEFAULT_LIMIT
         #: The groups in which a consumer has started.
         self.consumed = set()
-        #: The groups that only an import or a reading command has named.
+        #: The groups that only a put, an import or a reading command has named.
         self.implied = set()
+        #: The groups that were removed, and not created again.
+        self.removed = set()
         #: The ordering keys of imported dead letters, whose order the rules do not define.
         self.unordered_keys = set()
 
@@ -156,34 +154,28 @@ class Model:
             self.implied.add(name)
 
     def add_group(self, name, start):
-        """Create a group unless it exists, and return the messages that it skips by default."""
+        """Create a group unless it exists."""
         is_new = name not in self.groups
         self.groups.setdefault(name, None)
+        self.removed.discard(name)
         if name in self.implied and start == "end":
             for message in self.messages:
                 message.waiting.pop(name, None)
         self.implied.discard(name)
-        if is_new and start == "auto" and self.has_started:
-            for message in self.messages:
-                message.skipped_by.add(name)
-            return list(self.messages)
         for message in self.messages:
-            if (is_new and start != "end") or (
-                start == "beginning" and name in message.skipped_by
-            ):
+            is_received = start == "beginning" or message.waiting or not self.has_started
+            if is_new and start != "end" and is_received:
                 message.waiting[name] = 0
-                message.skipped_by.discard(name)
-        return []
 
     def remove_group(self, name):
         del self.groups[name]
+        self.removed.add(name)
         self.consumed.discard(name)
         self.implied.discard(name)
         for message in self.messages:
             if name in message.waiting and message.excluded:
                 self._dead_letter(message, name)
             message.waiting.pop(name, None)
-            message.skipped_by.discard(name)
             message.excluded.discard(name)
         for letter in self.dead:
             if letter.group == name:
@@ -269,18 +261,6 @@ class Model:
 
 
 # The application
-
-
-class Warnings(logging.Handler):
-    """Collects the text of warnings."""
-
-    def __init__(self):
-        super().__init__(logging.WARNING)
-        self.texts = []
-
-    def emit(self, record):
-        if record.levelno == logging.WARNING:
-            self.texts.append(record.getMessage())
 
 
 class Program:
@@ -418,15 +398,12 @@ class Scenario:
         #: The ordering key of each body, or None.
         self.keys = {}
         self.last_body = 0
-        self.warnings = Warnings()
         self.host = ExitStack()
         self.database = None
         self.program = None
 
     def run(self):
         """Run all steps. An exception gets a note with the seed and the steps so far."""
-        logger = logging.getLogger("embedq")
-        logger.addHandler(self.warnings)
         try:
             self.live()
         except BaseException as error:
@@ -437,7 +414,6 @@ class Scenario:
             raise
         finally:
             with self.host:
-                logger.removeHandler(self.warnings)
                 if self.program is not None:
                     self.program.stop()
 
@@ -545,10 +521,11 @@ class Scenario:
             groups = [name for name in groups if name != main]
             steps.append(partial(self.declare_consumer, main))
             if "backlog" not in self.features:
-                for name in (main, *groups):
-                    self.declare_group(name, "beginning")
+                self.declare_new_groups([main, *groups])
         elif not groups:
             groups = [self.random.choice(list(model.groups))]
+        elif "backlog" not in self.features:
+            self.declare_new_groups(groups)
         for index, name in enumerate(groups):
             if index == 0 or self.chance(0.85):
                 steps.append(partial(self.declare_consumer, name))
@@ -557,6 +534,11 @@ class Scenario:
         self.random.shuffle(steps)
         for step in steps:
             step()
+
+    def declare_new_groups(self, names):
+        for name in names:
+            if name not in self.model.groups:
+                self.declare_group(name, "beginning")
 
     def new_group(self):
         names = [name for name in GROUPS if name not in self.model.groups]
@@ -571,11 +553,6 @@ class Scenario:
     def declare_group(self, name, start=None):
         model = self.model
         start = start or self.random.choice(["beginning", "auto", "end"])
-        if start == "beginning" and model.has_started:
-            # Without "backlog", an existing group is not asked to receive what it has skipped.
-            is_left_out = name in model.groups and "backlog" not in self.features
-            if is_left_out:
-                return
         is_last_recipient = any(each.waiting.keys() == {name} for each in model.messages)
         if start == "end" and model.has_started and name in model.implied and is_last_recipient:
             return  # Maintenance would delete the skipped messages at an unknown time.
@@ -628,20 +605,14 @@ class Scenario:
 
     def start(self):
         self.steps.append("  broker.start()")
-        skipped = {}
         for group, policy in self.program.consumers.items():
-            if messages := self.model.add_group(group, "auto"):
-                by_group = Counter(name for message in messages for name in message.waiting)
-                skipped[group] = ({len(messages)}, set(by_group.values()))
+            self.model.add_group(group, "auto")
             self.model.groups[group] = policy and policy.limit
         self.model.consumed.update(self.program.consumers)
         self.model.implied -= self.model.consumed
-        self.warnings.texts.clear()
         self.program.broker.start()
         self.program.is_running = True
         self.check_consumers()
-        if "backlog" in self.features:
-            self.check_warnings(skipped)
 
     def stop(self):
         self.steps.append("  broker.stop()")
@@ -703,6 +674,9 @@ class Scenario:
 
     def send_put(self, failures, limit=None, key=None):
         """Put one message for each item of `failures`, which maps groups to their `Failure`."""
+        for group in self.program.consumers:
+            if group not in self.model.removed:
+                self.model.imply_group(group)
         bodies = []
         for by_group in failures:
             body = self.last_body = self.last_body + 1
@@ -748,8 +722,10 @@ class Scenario:
         }
         ids = list(labels)
         if self.program is not None and self.chance(0.5):
-            self.steps.append(f"  queue.dead.redrive({arguments(*labels.values(), group=group)})")
-            self.program.queue.dead.redrive(*ids, **given(group=group))
+            # The model also runs release 0.7.0, which has this filter but no `all`.
+            options = given(group=group, since=None if ids or group else "3650d")
+            self.steps.append(f"  queue.dead.redrive({arguments(*labels.values(), **options)})")
+            self.program.queue.dead.redrive(*ids, **options)
         else:
             selection = [*ids, *(["--group", group] if group else [])] or ["--all"]
             self.command("dead", "redrive", QUEUE, *selection, labels=labels)
@@ -916,18 +892,3 @@ class Scenario:
 
     def check_stored(self, bodies):
         compare("stored messages", bodies, [message.body for message in self.model.messages])
-
-    def check_warnings(self, skipped):
-        """Check that each new group that skips messages has a warning, and no other.
-
-        `skipped` has the accepted numbers for each such group: the total, or the number of
-        waiting messages in each older group.
-        """
-        texts = [text for text in self.warnings.texts if "skip" in text]
-        compare("number of warnings about skipped messages", [len(texts)], [len(skipped)])
-        for group, accepted in skipped.items():
-            numbers = [
-                set(map(int, re.findall(r"\d+", text))) for text in texts if repr(group) in text
-            ]
-            if not any(each in accepted for each in numbers):
-                raise Mismatch(f"expected a warning for {group!r} with {accepted}, got {texts}")

@@ -1,7 +1,9 @@
 """Generated types and bodies: `put` refuses a body exactly if a loss was planted in it."""
 
 import dataclasses
+import gc
 import random
+import sys
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -19,6 +21,8 @@ from embedq.payload import JSON, encode
 from embedq.support.loss_screen import Verdict
 
 TOKYO = ZoneInfo("Asia/Tokyo")
+#: Enough bodies for the screen to use its checks of long columns.
+MANY = 64
 #: Values with their JSON form.
 SCALARS = [
     (7, 7),
@@ -151,6 +155,7 @@ def check(broker, case, loss):
         for put, body in ((queue.put, sent), (queue.put_many, [sent, sent])):
             with pytest.raises(InvalidPayload, match=REASONS[loss]):
                 put(body)
+        assert body_check(annotation, list).assess([sent] * MANY) is not Verdict.CLEAR
         return
     queue.put(sent)
     queue.put_many([sent, sent])
@@ -174,3 +179,41 @@ def test_body_is_refused_exactly_if_it_would_lose_data(broker, first_seed):
             error.add_note(f"seed {seed}, planted loss {generator.loss}: {case}")
             raise
     assert outcomes == {None, *REASONS}
+
+
+@dataclasses.dataclass
+class Line:
+    sku: str
+
+
+class Text(str):
+    __slots__ = ()
+
+
+@pytest.mark.parametrize(
+    ("annotation", "good", "bad", "loss"),
+    [
+        (dict, {"sku": "a"}, {"sku": b"a"}, "bytes"),
+        (dict, {"sku": Decimal("sNaN")}, {"sku": [bytearray(1)]}, "bytes"),
+        (dict, {Text("sku"): 1}, {"sku": 1, 7: 1}, "key"),
+        (dict, vars(Line("a")), {7: 1}, "key"),
+        (dict, {}, vars(Line(b"a")), "bytes"),
+        (Line, Line("a"), Line(time(9, tzinfo=TOKYO)), "zone"),
+    ],
+)
+def test_one_loss_among_many_bodies_is_refused(broker, annotation, good, bad, loss):
+    queue = broker.queue("q", list[annotation])
+    for index in (1, 127, 128, 299):
+        bodies = [[good, bad if each == index else good] for each in range(300)]
+        with pytest.raises(InvalidPayload, match=rf"{REASONS[loss]}.*number {index + 1}\)"):
+            queue.put_many(bodies)
+    queue.put_many([[good, good]] * 300)
+    assert len(queue.get_many(999, auto_ack=True)) == 300
+
+
+@pytest.mark.skipif(
+    getattr(sys, "_is_gil_enabled", lambda: True)(), reason="only on free-threaded Python"
+)
+def test_check_of_many_dicts_does_not_pause_other_threads(broker, monkeypatch):
+    monkeypatch.delattr(gc, "get_referents")  # it stops every thread
+    assert len(broker.queue("q").put_many([{"sku": "a"}] * MANY)) == MANY

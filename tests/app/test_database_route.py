@@ -145,7 +145,8 @@ def test_route_follows_the_network_without_failing_a_call(postgres_url, stack, m
     switch = Connection._switch_route
     monkeypatch.setattr(Connection, "_switch_route", lambda *a: probes.append(1) or switch(*a))
     with ThreadPoolExecutor(1) as threads:
-        purged = threads.submit(worker.queue("q").dead.purge)  # a reconnect would fail this call
+        # A reconnect would fail this call.
+        purged = threads.submit(worker.queue("q").dead.purge, all=True)
         assert is_running.wait(TIMEOUT_S)
         mapping.is_enabled = True
         wait_until(lambda: len(probes) > 1)

@@ -118,7 +118,7 @@ def damage(scenario: Scenario) -> None:
 
 def redrive(scenario: Scenario) -> None:
     scenario.put_and_get().reject()
-    scenario.orders.dead.redrive()
+    scenario.orders.dead.redrive(all=True)
 
 
 def redrive_beside_unique_call(scenario: Scenario) -> None:
@@ -126,7 +126,7 @@ def redrive_beside_unique_call(scenario: Scenario) -> None:
     job.enqueue()
     scenario.broker.queue("unique").get(timeout=0).reject()
     job.enqueue()
-    scenario.broker.queue("unique").dead.redrive()
+    scenario.broker.queue("unique").dead.redrive(all=True)
 
 
 def exceed_max_hold(scenario: Scenario) -> None:
@@ -343,7 +343,7 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
 IPC_EVENTS = frozenset(
     """
     client_lost client_refused connected not_hosted not_served reachable
-    hook_missing worker_died worker_recycled worker_refused
+    worker_died worker_recycled worker_refused
     """.split()
 )
 

@@ -1,4 +1,4 @@
-"""Queue.watch_folder puts each combination of path and content once."""
+"""Queue.watch_folder puts each change of a file once."""
 
 from __future__ import annotations
 
@@ -120,6 +120,59 @@ def test_restart_puts_only_files_that_changed(inbox):
     with inbox.watched() as files:
         assert {inbox.next_file(files), inbox.next_file(files)} == {"b", "c"}
         inbox.assert_no_more(files)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+def test_file_that_changes_back_is_put_once_by_a_host_and_a_client(inbox, location, restarts):
+    brokers = [Broker(location, role=role) for role in ("host", "client")]
+    for broker in brokers:
+        files = broker.queue("files", WatchedFile)
+        files.watch_folder(inbox.folder, settle="10ms")
+        files.consumer(lambda file: handled.append(file.sha256))
+
+    handled, prices = [], ["10", "8", "10", "8", "9", "10"]
+    for run in [[price] for price in prices] if restarts else [prices]:
+        inbox.write("price", run[0])
+        with brokers[0], brokers[1]:
+            for index, price in enumerate(run):
+                if index:
+                    inbox.write("price", price)
+                for broker in brokers:
+                    broker.join(TIMEOUT_S)
+    assert handled == [hashlib.sha256(price.encode()).hexdigest() for price in prices]
+
+
+def test_content_that_another_process_has_superseded_is_not_put(inbox, monkeypatch):
+    def read_and_be_overtaken(watch, path, state):
+        monkeypatch.setattr(module.FolderWatch, "_read", read)
+        outdated = read(watch, path, state)
+        inbox.write("a", "new")
+        queue = watch._holder.queue_on(watch._backend, "files")
+        for file in (outdated, read(watch, path, module._state_of(path))):
+            watch._backend.put_drafts(queue, [watch._draft(file)])
+        return outdated
+
+    read = module.FolderWatch._read
+    monkeypatch.setattr(module.FolderWatch, "_read", read_and_be_overtaken)
+    inbox.write("a", "old")
+    with inbox.watched() as files:
+        assert [inbox.next_file(files), inbox.next_file(files)] == ["a", "a"]
+        inbox.assert_no_more(files)
+
+
+def test_keys_that_earlier_releases_have_stored_are_recognized(inbox):
+    path = inbox.write("a", "two").resolve()
+    with Broker(inbox.home / "q.db") as broker:
+        for content in (b"one", b"two"):
+            text = f"{path}\0{hashlib.sha256(content).hexdigest()}"
+            key = f"file:{hashlib.sha256(text.encode()).hexdigest()}"
+            broker.queue("files").put(b"", dedup_key=key)
+        broker.queue("files").purge()
+    with inbox.watched() as files:
+        inbox.assert_no_more(files)
+        inbox.write("a", "one")
+        assert inbox.next_file(files) == "a"
 
 
 def test_dedup_key_outlives_the_queue_dedup_window(inbox):

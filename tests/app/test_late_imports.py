@@ -30,6 +30,8 @@ IMPORTED_LATER = {
     "asgiref.*": "the application has imported Django",
     "cryptography*": "looking for the host of a PostgreSQL store, or becoming it, imports it",
     "django.*": "the application has imported Django",
+    "embedq.app.django_test_run": "the application has imported Django",
+    "embedq.app.django_tests": "only Django's test environment needs it",
     "embedq.app.folder_watch": "`Queue.watch_folder` imports it",
     "embedq.app.lifespan": "it starts the broker",
     "embedq.app.listeners": "`Broker.listen` imports it",

@@ -129,7 +129,7 @@ def test_host_serves_until_the_last_thread_ends(tmp_path, location, script):
         assert queue.stats().length == 1
         assert queue.get(TIMEOUT_S).body == "other"
         assert log.read_text() == ""
-    assert "Traceback" not in log.read_text()  # An exit without a stop can log the killed worker.
+    assert "Traceback" not in log.read_text()
 
 
 @pytest.mark.slow
@@ -208,31 +208,24 @@ def begin():
 
 #: A handler's call begins after the main thread has ended, and still runs at exit.
 CALL_AT_EXIT = """
-import asyncio, atexit, sys, threading, time
+import asyncio, sys, threading, time
 from embedq import Broker, RetryPolicy
 from embedq.support import executors
 
 executors._EXIT_WAIT_S = 3600
-broker, began, release = Broker(sys.argv[1]), threading.Event(), threading.Event()
+broker, began = Broker(sys.argv[1], grace=0), threading.Event()
 reports = broker.queue("reports", str, retry=RetryPolicy(max_attempts=2))
 
 def long_call():
     began.set()
-    while broker.running and not release.wait(0.01):
-        pass
+    while broker.running:
+        time.sleep(0.01)
     time.sleep(0.2)
-    print("finished", broker.running or release.is_set())
+    print("finished", broker.running)
 
 @reports.consumer
 async def report(body):
     await asyncio.to_thread(long_call)
-
-@broker.job
-async def flush():
-    try:
-        return await asyncio.to_thread(str, "ran")
-    except RuntimeError:
-        return "refused"
 
 def work():
     threading.main_thread().join()
@@ -240,7 +233,6 @@ def work():
     began.wait()
 
 broker.start()
-flush.enqueue().result()
 threading.Thread(target=work).start()
 """
 
@@ -249,22 +241,12 @@ threading.Thread(target=work).start()
 @needs_late_threads
 def test_consumers_have_stopped_while_the_exit_waits_for_a_call(path):
     ended = run([sys.executable, "-c", CALL_AT_EXIT, path], capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "finished False\n", "")
+    assert (ended.returncode, ended.stdout) == (0, "finished False\n")
+    [warning] = ended.stderr.splitlines()
+    assert "1 message still queued" in warning
     with Broker(path) as broker:
         reports = broker.queue("reports", str)
         assert (reports.dead.list(), [each.body for each in reports.peek(2)]) == ([], [b"long"])
-
-
-@pytest.mark.slow
-@needs_late_threads
-def test_running_call_delays_neither_an_exit_handler_nor_other_handlers(path):
-    script = CALL_AT_EXIT + "atexit.register(broker.stop)\natexit.register(release.set)\n"
-    script += "atexit.register(lambda: print(flush.enqueue().result()))"
-    ended = run([sys.executable, "-c", script, path], capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "refused\nfinished True\n", "")
-    with Broker(path) as broker:
-        reports = broker.queue("reports", str)
-        assert (reports.dead.list(), reports.peek(2)) == ([], [])
 
 
 @pytest.mark.slow

@@ -21,7 +21,12 @@ def test_reads_work_and_writes_are_refused(path, in_memory):
     assert broker.stats().queue("orders").dead == 1
     with pytest.raises(GroupNotFound):
         orders.group("missing").stats()
-    for write in (lambda: orders.put("c"), orders.purge, orders.dead.redrive, orders.dead.purge):
+    for write in (
+        lambda: orders.put("c"),
+        orders.purge,
+        lambda: orders.dead.redrive(all=True),
+        lambda: orders.dead.purge(all=True),
+    ):
         with pytest.raises(NotRunning):
             write()
 

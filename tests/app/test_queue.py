@@ -219,7 +219,7 @@ def test_async_methods_work(orders: Queue[Order], clock: VirtualClock) -> None:
         with pytest.raises(Empty):
             await orders.aget(0)
         assert len(await orders.dead.alist()) == 1
-        await orders.dead.aredrive()
+        await orders.dead.aredrive(all=True)
         await orders.apause()
         await orders.aresume()
         assert (await orders.astats()).stored == 1

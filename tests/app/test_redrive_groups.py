@@ -38,7 +38,7 @@ def received(queue):
 def test_letter_returns_only_to_its_group(location, role, retain):
     with hosted(location, role), Broker(location) as broker:
         queue = fail_in(broker, {"mail", "audit"}, **({"retain": retain} if retain else {}))
-        assert len(queue.dead.redrive()) == 2
+        assert len(queue.dead.redrive(all=True)) == 2
         assert [group.stats().waiting for group in queue.groups] == [0, 1, 1]
         queue.put(8, ordering_key="customer")
         first, second = received(queue), received(queue)
@@ -67,7 +67,7 @@ def test_edited_letter_returns_only_to_its_group(broker):
 def test_letter_of_a_removed_group_reaches_groups_without_their_own(broker):
     queue = fail_in(broker, {"mail", "audit"})
     queue.group("mail").remove()
-    queue.dead.redrive()
+    queue.dead.redrive(all=True)
     assert received(queue) == {"billing": [7], "audit": [7]}
     assert (received(queue), queue.stats().stored) == ({"billing": [], "audit": []}, 0)
 
@@ -80,7 +80,7 @@ def test_letters_of_one_message_in_different_batches_become_one_message(broker):
     for group in GROUPS:
         queue.settle(queue.get_many(500, group=group), "reject")
     queue.group("audit").remove()
-    assert len(queue.dead.redrive()) == 3 * len(numbers)
+    assert len(queue.dead.redrive(all=True)) == 3 * len(numbers)
     queue.group("later", start="beginning")
     assert received(queue) == dict.fromkeys(["billing", "mail", "later"], numbers)
     assert (queue.stats().stored, len(queue.dead)) == (0, 0)
@@ -103,7 +103,7 @@ def test_letter_of_a_removed_group_can_be_selected(location, selection):
 def test_letter_of_a_removed_group_always_has_a_recipient(broker):
     queue = fail_in(broker, {"mail", "audit"}, groups=("mail", "audit"))
     queue.group("mail").remove()
-    queue.dead.redrive(limit=1)
+    queue.dead.redrive(all=True, limit=1)
     assert received(queue) == {"audit": [7]}
 
 
@@ -134,10 +134,10 @@ def test_imported_letter_that_fails_again_returns_only_to_its_group(tmp_path, pa
     with Broker(path) as broker:
         queue = broker.queue("orders", int)
         queue.group("billing", start="beginning")
-        queue.dead.redrive()
+        queue.dead.redrive(all=True)
         assert drain(queue, "billing") == [7]
         queue.get(5, group="mail").reject("again")
-        queue.dead.redrive()
+        queue.dead.redrive(all=True)
         assert received(queue) == {"mail": [7], "billing": []}
 
 
@@ -146,7 +146,7 @@ def test_reader_of_the_queue_sees_the_redrive_and_history_has_only_deliveries(lo
         queue = fail_in(broker, {"mail"}, retain="1h")
         admin = broker.holder.backend.admin
         admin.feed_register("orders", "archive", "end", None)
-        queue.dead.redrive()
+        queue.dead.redrive(all=True)
         assert queue.group("archive").stats().waiting == 1
         assert drain(queue, "mail") == [7]
     lines = command(location, "export", "orders", "--history").splitlines()
@@ -166,16 +166,15 @@ def test_redrive_before_the_removal_of_a_renamed_group_loses_nothing(location, r
     with hosted(location, role), Broker(location) as broker:
         queue = fail_in(broker, {"old"}, ["old"])
         queue.put(8)
-        assert drain(queue, "new") == []
-        queue.group("new", start="beginning")
-        queue.dead.redrive()
+        queue.group("new", start="auto")
+        queue.dead.redrive(all=True)
         if is_leased:
             assert len(queue.get_many(2, group="old")) == 2
         queue.group("old").remove()
         (letter,) = queue.dead.list()
         assert (letter.body, letter.reason) == (b"7", "dropped")
         assert "group 'old' was removed" in letter.detail
-        queue.dead.redrive()
+        queue.dead.redrive(all=True)
         assert drain(queue, "new") == [8, 7]
         assert (queue.stats().stored, len(queue.dead)) == (0, 0)
 
@@ -189,7 +188,7 @@ def test_removal_restores_letters_after_the_other_groups_have_passed_them(path):
         queue.put_many(range(count))
         drain(queue, "new")
         queue.settle(queue.get_many(count, group="old"), "reject")
-        queue.dead.redrive()
+        queue.dead.redrive(all=True)
         queue.put(-1)
         assert drain(queue, "new") == [-1]
     with Broker(path) as broker:
@@ -202,7 +201,7 @@ def test_removal_restores_letters_after_the_other_groups_have_passed_them(path):
 
 def test_removal_creates_no_letter_for_a_redrive_that_the_new_group_has_received(broker):
     queue = fail_in(broker, {"old"}, ["old"])
-    queue.dead.redrive()
+    queue.dead.redrive(all=True)
     queue.group("new", start="beginning")
     assert drain(queue, "new") == [7]
     queue.group("old").remove()
@@ -212,7 +211,7 @@ def test_removal_creates_no_letter_for_a_redrive_that_the_new_group_has_received
 @pytest.mark.slow
 def test_retention_deletes_a_redriven_message_whose_group_was_removed(broker):
     queue = fail_in(broker, {"mail"}, retain="10ms")
-    queue.dead.redrive()
+    queue.dead.redrive(all=True)
     queue.group("mail").remove()
     wait_until(lambda: queue.stats().stored == 0)
 
@@ -253,7 +252,7 @@ def test_full_queue_returns_redriven_messages_to_the_dead_letters(location, role
         queue = broker.queue("orders", int, max_length=3, when_full="drop_oldest")
         dead_letter(queue, range(5))
         queue.put_many([99, 100])
-        assert len(queue.dead.redrive()) == 5
+        assert len(queue.dead.redrive(all=True)) == 5
         queue.put(101)
         letters = queue.dead.list()
         assert [(each.body, each.reason) for each in letters] == [
@@ -282,7 +281,7 @@ def test_lowered_max_length_drops_the_whole_excess(broker):
 
 def test_dropped_message_is_a_letter_only_of_its_group(broker):
     queue = fail_in(broker, {"mail"}, max_length=1, when_full="drop_oldest")
-    queue.dead.redrive()
+    queue.dead.redrive(all=True)
     queue.put(8)
     assert [each.group for each in queue.dead.list()] == ["mail"]
     assert received(queue) == {group: [8] for group in GROUPS}
@@ -294,7 +293,7 @@ def test_one_put_moves_a_bounded_number_of_redriven_messages(broker):
     queue.put_many(range(count))
     queue.settle(queue.get_many(count), "reject")
     broker.queue("orders", int, max_length=2, when_full="drop_oldest")
-    queue.dead.redrive()
+    queue.dead.redrive(all=True)
     queue.put(-1)
     assert len(queue.dead) == PURGE_BATCH + 1
     queue.put(-2)

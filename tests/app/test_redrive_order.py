@@ -36,7 +36,7 @@ def test_failure_in_another_group_does_not_reorder_a_key(orders):
         reject(orders, "mail", bodies)
     for body in range(3):
         reject(orders, "search", [body])
-    orders.dead.redrive()
+    orders.dead.redrive(all=True)
     assert [drain(orders, "search") for _ in range(3)] == [[0], [1], [2]]
     assert drain(orders, "mail") == [2]
 
@@ -46,7 +46,7 @@ def test_put_order_holds_across_batches_and_in_a_second_redrive(orders):
     for _ in range(2):
         reject(orders, "mail", [5, 2])
         reject(orders, "search", [4, 3, 5, 1, 2, 0])
-        receipts = orders.dead.redrive()
+        receipts = orders.dead.redrive(all=True)
         assert (len(receipts), len({each.id for each in receipts})) == (8, 6)
     assert drain(orders, "mail") == [2, 5]
     assert drain(orders, "search") == [0, 1, 2, 3, 4, 5]
@@ -80,7 +80,7 @@ def test_redrive_omits_what_fails_or_is_purged_during_the_call(orders, monkeypat
         run_batches(engine, batches)
 
     monkeypatch.setattr(dead_letters, "run_batches", run_with_changes)
-    assert len(orders.dead.redrive()) == 4
+    assert len(orders.dead.redrive(all=True)) == 4
     assert (drain(orders, "search"), len(orders.dead)) == ([6], 4)
 
 
@@ -90,6 +90,6 @@ def test_size_of_the_bodies_limits_a_batch(orders, monkeypatch):
     reject(orders, "search", [30, 20, 10, 1000])
     task = Mock(wraps=dead_letters.RedriveTask)
     monkeypatch.setattr(dead_letters, "RedriveTask", task)
-    orders.dead.redrive()
+    orders.dead.redrive(all=True)
     batches = [[int(row.body) for row in call.args[-1]] for call in task.call_args_list]
     assert batches == [[1000], [10, 20], [30]]

@@ -60,7 +60,7 @@ def test_queue_operations_work_over_tcp(remote: RemoteSetup, local_host: Broker)
             orders.get(0)
         (letter,) = orders.dead.list()
         assert (letter.detail, letter.body) == ("not wanted", b"two")
-        assert len(orders.dead.redrive()) == 1
+        assert len(orders.dead.redrive(all=True)) == 1
         assert orders.stats().length == local_host.queue("orders").stats().length == 2
         orders.pause()
         assert local_host.queue("orders").paused

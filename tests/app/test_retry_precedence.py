@@ -76,7 +76,7 @@ def attempts(broker, put=None):
     else:
         put()
     (letter,) = wait_until(queue.dead.list)
-    queue.dead.purge()
+    queue.dead.purge(all=True)
     return len(letter.attempts)
 
 

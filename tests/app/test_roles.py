@@ -102,7 +102,7 @@ def test_second_broker_in_a_process_is_a_client_of_the_first(path: Path) -> None
             on_client.get(0)
         (letter,) = on_client.dead.list()
         assert (letter.detail, letter.body) == ("not wanted", b"two")
-        assert [receipt.seq for receipt in on_client.dead.redrive()] == [4]
+        assert [receipt.seq for receipt in on_client.dead.redrive(all=True)] == [4]
         client_stats, host_stats = on_client.stats(), on_host.stats()
         assert (client_stats.length, client_stats.put, client_stats.events) == (
             1,

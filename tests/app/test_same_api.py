@@ -89,7 +89,7 @@ def test_failed_message_is_dead_lettered_and_redriven(queue: Queue[Any]) -> None
     (letter,) = queue.dead.list()
     assert "not x" in str(letter.attempts[-1].error)
     fail.clear()
-    assert len(queue.dead.redrive()) == 1
+    assert len(queue.dead.redrive(all=True)) == 1
     wait_until(lambda: done == ["x"])
 
 

@@ -140,7 +140,8 @@ ANY_BROKER = {
     "fork hook of embedq.support.spawning": 1,
     "fork hook of embedq.workers.shutdown": 1,
 }
-HOST = ANY_BROKER | {"fork hook of embedq.support.fork": 2}
+STARTED = ANY_BROKER | {"exit handler of embedq.app.process_exit": 1}
+HOST = STARTED | {"fork hook of embedq.support.fork": 2}
 ZEROMQ_CONTEXT = {"thread ZMQbg/IO/0": 1, "thread ZMQbg/Reaper": 1, "file descriptor": 5}
 LOGGER_METHODS = {
     "replaced logging.Logger.callHandlers": 1,
@@ -156,7 +157,6 @@ OUTBOX_HOOKS = {
     "fork hook of embedq.app.outbox.lookups": 1,
     "fork hook of embedq.app.outbox.relay": 1,
 }
-DJANGO_HOOK = {"exit handler of embedq.contrib.django.startup": 1}
 
 
 def case(name, program, expected, setup=""):
@@ -175,13 +175,13 @@ def job_program(broker="", job=""):
     [
         case("import", IMPORT, {"fork hook of embedq.support.fork": 1}),
         case("run", RUN, HOST),
-        case("client", job_program(broker="sidecar=True"), ANY_BROKER | ZEROMQ_CONTEXT),
+        case("client", job_program(broker="sidecar=True"), STARTED | ZEROMQ_CONTEXT),
         case("job_logs", job_program(broker="job_logs='info'"), HOST | LOGGER_METHODS),
         case("process_pool", job_program(job="pool='process'"), HOST | PROCESS_POOL, SPAWN_SETUP),
         case("folder_watch", FOLDER_WATCH, HOST | WATCHDOG_FILTER),
         case("outbox", OUTBOX, HOST | OUTBOX_HOOKS),
         case("sandbox", SANDBOX, ANY_BROKER),
-        case("django_and_sentry", DJANGO, HOST | DJANGO_HOOK, DJANGO_AND_SENTRY_SETUP),
+        case("django_and_sentry", DJANGO, HOST, DJANGO_AND_SENTRY_SETUP),
     ],
 )
 def test_only_the_documented_effects_remain_after_stop(setup, program, expected, tmp_path):

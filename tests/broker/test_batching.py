@@ -317,7 +317,8 @@ def test_group_removal_can_be_killed_before_any_commit(tmp_path, clock, retain_m
                 engine.maintenance.run_once()
             left = [rows(engine, table) for table in ("msg", "delivery", "rate_usage")]
             assert any(left) == (allowed == 0)
-            assert not [key for (key,) in rows(engine, "meta", "key") if key.startswith("removed")]
+            keys = [key for (key,) in rows(engine, "meta", "key") if key.startswith("removed")]
+            assert keys == ["removed_name:1:removed"] * (allowed > 0)  # no put recreates the group
     assert allowed > 3
 
 

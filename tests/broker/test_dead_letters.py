@@ -124,10 +124,10 @@ def test_interrupted_redrive_can_be_resumed(
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        dead.redrive(progress=stop)
+        dead.redrive(all=True, progress=stop)
     assert (queue.dead, queue.stored) == (count - DEAD_LETTER_BATCH, DEAD_LETTER_BATCH)
-    assert len(dead.redrive(limit=10)) == 10
-    assert len(dead.redrive()) == count - DEAD_LETTER_BATCH - 10
+    assert len(dead.redrive(all=True, limit=10)) == 10
+    assert len(dead.redrive(all=True)) == count - DEAD_LETTER_BATCH - 10
     bodies = [int(lease.message.body) for lease in engine.claim(group, count)]
     assert sorted(bodies) == list(range(count))
     assert engine.events.count("redriven", "orders") == count
@@ -141,7 +141,7 @@ def test_purge_by_id_and_by_filter(
     assert dead.purge(ids[0], ids[1]) == 2
     assert dead.purge(reason="rejected") == 3
     assert (len(dead), len(dead.list())) == (1, 1)
-    assert dead.purge() == 1
+    assert dead.purge(all=True) == 1
     assert queue.dead == 0
 
 

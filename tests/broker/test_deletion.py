@@ -180,6 +180,7 @@ def use_every_table(engine, clock, name):
     definition = ScheduleDefinition("job", name, "@daily", "UTC", "latest", "allow", draft(b"{}"))
     admin.schedule_declare(name, definition, engine.now_ms(), None)
     admin.schedule_run(name, "request")
+    admin.schedule_run(name, "overlapping request")
     chunk = msgspec.msgpack.encode(PlainBodies(0, [b"{}"]))
     admin.stage_put(name, name, "published", 0, chunk)
     admin.stage_publish(name, name, 0, [Part("published", 1, 1)])

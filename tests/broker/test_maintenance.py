@@ -96,14 +96,14 @@ def test_a_message_expires_in_every_group_that_waits_for_it(
     assert (queue.stored, queue.dead, group.waiting, audit.waiting) == (0, 1, 0, 0)
 
 
-def test_expired_message_without_groups_is_deleted(
+def test_expired_message_without_groups_is_dead_lettered(
     engine: Engine, queue: QueueState, clock: VirtualClock
 ) -> None:
     expiring(engine, queue, 5)
     kept = expiring(engine, queue, 50)
     clock.advance(5)
     engine.maintenance.run_once()
-    assert (queue.stored, queue.dead) == (1, 0)
+    assert (queue.stored, queue.dead) == (1, 1)
     assert [found.seq for found in engine.peek(queue)] == [kept]
 
 

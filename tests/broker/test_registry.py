@@ -108,7 +108,7 @@ def claimed(engine: Engine, queue, name: str, start: str) -> list[int]:
 
 @pytest.mark.parametrize(
     ("start", "first", "later"),
-    [("auto", [1, 2], []), ("beginning", [1, 2], [1, 2]), ("end", [], [])],
+    [("auto", [1, 2], [1, 2]), ("beginning", [1, 2], [1, 2]), ("end", [], [])],
 )
 def test_group_start_position(
     engine: Engine, start: str, first: list[int], later: list[int]

@@ -113,7 +113,7 @@ def test_one_maintenance_pass_expires_a_backlog(engine, commits, monkeypatch, na
     engine.store.connection.set_trace_callback(statements.append)
     engine.maintenance.run_once()
     assert len(statements) < 300
-    assert queue.dead == len(engine.store.dead(queue.id, 0, 9_999)) == 1_500 * len(groups)
+    assert queue.dead == len(engine.store.dead(queue.id, 0, 9_999)) == 1_500 * (len(groups) or 1)
     assert queue.stored == len(engine.peek(queue, 9_999)) == (1_500 if retain_ms and names else 0)
     commits.clear()
     assert not any(group.waiting or engine.claim(group) for group in groups)

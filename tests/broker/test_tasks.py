@@ -24,7 +24,7 @@ def saved(engine: Engine, *, exact: bool = False) -> SaveState:
     return task._op
 
 
-def test_only_one_of_two_concurrent_groups_starts_at_the_beginning(
+def test_two_concurrent_groups_both_start_at_the_beginning(
     engine: Engine, queue: QueueState
 ) -> None:
     engine.put(queue, b"body")
@@ -32,8 +32,8 @@ def test_only_one_of_two_concurrent_groups_starts_at_the_beginning(
     for task in tasks:
         engine.writer.run(task)
     first, second = queue.groups
-    assert (first.floor, second.floor) == (0, 1)
-    assert (len(engine.claim(first)), len(engine.claim(second))) == (1, 0)
+    assert (first.floor, second.floor) == (0, 0)
+    assert (len(engine.claim(first)), len(engine.claim(second))) == (1, 1)
 
 
 def test_floor_stays_below_waiting_leased_and_unloaded_messages(

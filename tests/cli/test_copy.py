@@ -194,7 +194,7 @@ def test_application_continues_on_the_server_and_back_in_a_file(embedq, new, pos
         assert done.result(TIMEOUT_S) == 42
         wait_for_signal(waiting, "first")
         for body in (b"purged", b"kept"):
-            broker.queue("q").dead.purge()
+            broker.queue("q").dead.purge(all=True)
             broker.queue("q").put(body)
             broker.queue("q").get(timeout=TIMEOUT_S).reject("invalid")
         wait_for_tick()
@@ -210,7 +210,7 @@ def test_application_continues_on_the_server_and_back_in_a_file(embedq, new, pos
         later = double.enqueue(4)
         assert later.result(TIMEOUT_S) == 8
         assert [letter.body for letter in broker.queue("q").dead.list()] == [b"kept"]
-        broker.queue("q").dead.purge()
+        broker.queue("q").dead.purge(all=True)
         wait_for_tick()
 
     embedq.ok("copy", postgres_url, last)

@@ -35,6 +35,18 @@ def project(tmp_path: Path) -> Iterator[Project]:
     instance.end()
 
 
+@pytest.mark.parametrize(
+    ("function", "options"), [("ship", ""), ("aship", ""), ("ship", "pool='process'")]
+)
+def test_only_the_time_outside_the_debugger_counts_toward_a_timeout(project, function, options):
+    source = Path(__file__).with_name("debugged_app.py").read_text()
+    project.save(f"{source}orders.consumer(timeout=TIMEOUT_S, {options})({function})\n")
+    project.start()
+    project.put("debug", "hang")
+    project.wait_for_record("hang", "2")
+    assert project.records()[:3] == [["debug", "1"], ["continued", "None"], ["hang", "1"]]
+
+
 def test_edit_reloads_consumers_and_keeps_the_host(project):
     project.start()
     host = owner_of(project.folder / "q.db")

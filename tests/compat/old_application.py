@@ -154,12 +154,12 @@ def use_redrives():
     invoices.put("redriven")
     invoices.get(60, group="billing").ack()
     invoices.get(60, group="mail").reject("outage")
-    invoices.dead.redrive()
+    invoices.dead.redrive(reason="rejected")
 
     bounded = broker.queue("bounded", max_length=1, when_full="drop_oldest")
     bounded.put("older")
     bounded.get(60).reject("outage")
-    bounded.dead.redrive()
+    bounded.dead.redrive(reason="rejected")
     bounded.put("newer")
 
 

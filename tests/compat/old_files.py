@@ -89,8 +89,6 @@ class OldFile(NamedTuple):
     def assert_whole(self, path):
         """Host the database at `path`, and use everything that the application stored."""
         broker = Broker(path, durability="normal")
-        if "group starts" in self.features:  # a group that is added after the start has no backlog
-            broker.queue("unused").group("mail", start="auto")
         with broker:
             _assert_messages(broker, self.ids)
             if "deletion" in self.features:
@@ -193,7 +191,7 @@ def _assert_jobs(broker, ids):
     assert double.using(unique_key="free").enqueue(1).result(TIMEOUT_S) == 3
     assert broker.jobs.run_schedule("leap").result(TIMEOUT_S) == 21
     broker.queue("double").pause()
-    broker.queue("double").dead.redrive()
+    broker.queue("double").dead.redrive(all=True)
     assert double.using(unique_key="failed").enqueue(1).duplicate
     broker.queue("double").resume()
     assert broker.get_job(ids["failed"]).result(TIMEOUT_S) == -2  # the stored step
@@ -273,8 +271,7 @@ def _assert_group_starts(broker, _ids):
     unused, skipped = broker.queue("unused"), broker.queue("skipped")
     assert _drain(unused, "mail") == _drain(unused, "audit") == ["backlog"]
     assert _drain(skipped, "late") == []
-    skipped.group("late", start="beginning")
-    assert _drain(skipped, "late") == ["backlog"]
+    assert _drain(skipped, "new") == ["backlog"]
 
 
 def _assert_attempt_limits(broker, _ids):

@@ -8,8 +8,8 @@ import pytest
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.storage.ops import Fail, MoveToDead, PurgeDead, Redrive, Start
-from embedq.storage.rows import REDRIVEN_FROM
+from embedq.storage.ops import ExpireWithoutGroup, Fail, MoveToDead, PurgeDead, Redrive, Start
+from embedq.storage.rows import NO_GROUP, REDRIVEN_FROM
 from tests.conformance.scenario import (
     ENDED,
     PUT_AT,
@@ -33,6 +33,14 @@ class DeadLetters(Section):
     def redrive(self, scenario: Scenario, queue: int, *dead: int) -> list[int | None]:
         origins = [f"id-of-{number}" for number in dead]
         return scenario.do(Redrive(queue, list(dead), origins, REDRIVEN_AT)).seqs
+
+    def test_expiry_without_a_group_keeps_the_oldest_messages(self, scenario: Scenario) -> None:
+        queue = scenario.queue()
+        *expired, waiting = scenario.put(queue, 4)
+        op = scenario.do(ExpireWithoutGroup(queue, expired, ENDED, "too late", limit=2))
+        assert (op.moved, op.excess, scenario.seqs(queue)) == (expired[:2], 1, [waiting])
+        letters = sorted((each.seq, each.group, each.reason) for each in scenario.letters(queue))
+        assert letters == [(seq, NO_GROUP, "expired") for seq in expired[:2]]
 
     def test_dead_letter_contains_the_message_and_reason(self, scenario: Scenario) -> None:
         queue, group = scenario.queue_and_group()

@@ -6,7 +6,7 @@ import pytest
 
 from embedq.errors import GroupNotFound
 from embedq.lifecycle import Outcome
-from embedq.storage.ops import Fail, PutRows, Redelivery, Release, Start
+from embedq.storage.ops import Fail, PutRows, Redelivery, Release, ReleaseUntil, Start
 from embedq.storage.rows import DeliveryRow, Load, LoadDue
 from tests.conformance.scenario import (
     ENDED,
@@ -203,6 +203,18 @@ class Deliveries(Section):
         assert [scenario.store.deliveries(seq) for seq in (seqs[0], seqs[2])] == [[], []]
         assert scenario.store.latest(group, seqs[0]) is None
         assert list(scenario.open_deliveries(group)) == [seqs[1]]
+
+    def test_release_until_stores_the_due_time_without_an_attempt(
+        self, scenario: Scenario
+    ) -> None:
+        queue, group = scenario.queue_and_group()
+        released, running = scenario.put(queue, 2)
+        scenario.start(group, released, running)
+        scenario.commit(ReleaseUntil(group, released, 1, ENDED, RETRY_AT))
+        scenario.commit(ReleaseUntil(group, running, 2, ENDED, RETRY_AT))
+        (left,) = scenario.store.deliveries(released)
+        assert (left.attempt, left.due) == (0, RETRY_AT)
+        assert list(scenario.open_deliveries(group)) == [running]
 
     def test_release_ignores_closed_deliveries(self, scenario: Scenario) -> None:
         queue, group = scenario.queue_and_group()

@@ -31,6 +31,7 @@ from embedq.storage.ops import Op, PutPlain, RemoveSessions, SaveState, SetExpir
 from embedq.storage.ops.jobs import RECORD_TTL_MS
 from embedq.storage.read import expiry
 from embedq.storage.rows import (
+    NO_GROUP,
     REDRIVEN_FROM,
     Chunk,
     CrashReport,
@@ -799,12 +800,23 @@ def _(op: ToTail, state: State) -> None:
         crashes = row.crashes + (op.outcome == Outcome.CRASHED)
         state.put_row(ended._replace(due=op.due, error=op.error, crashes=crashes))
         return
-    state.set_rows(op.seq, [r for r in state.deliveries[op.seq] if r is not row])
-    left = state.latest(op.group, op.seq)
+    _postpone(state, row, op.ended, op.due)
+
+
+@apply.register
+def _(op: ops.ReleaseUntil, state: State) -> None:
+    row = state.open_row(op.group, op.seq)
+    if row is not None and row.attempt == op.attempt:
+        _postpone(state, row, op.ended, op.due)
+
+
+def _postpone(state: State, row: DeliveryRow, now: int, due: int) -> None:
+    state.set_rows(row.seq, [r for r in state.deliveries[row.seq] if r is not row])
+    left = state.latest(row.group, row.seq)
     if left is None:
-        undelivered = (0, state.epoch, 0, 0, None, op.ended, op.ended)
-        left = DeliveryRow(op.seq, op.group, *undelivered, None, None, None, None)
-    state.put_row(left._replace(due=op.due))
+        undelivered = (0, state.epoch, 0, 0, None, now, now)
+        left = DeliveryRow(row.seq, row.group, *undelivered, None, None, None, None)
+    state.put_row(left._replace(due=due))
 
 
 @apply.register
@@ -829,6 +841,18 @@ def _(op: ops.Expire, state: State) -> None:
         op.moved += [] if move.dead_id is None else [seq]
         op.removed += move.removed
         op.replaced += move.replaced
+
+
+@apply.register
+def _(op: ops.ExpireWithoutGroup, state: State) -> None:
+    """The oracle does not record which messages a removed group had handled."""
+    op.moved = sorted(op.seqs)[: op.limit]
+    op.excess = len(op.seqs) - len(op.moved)
+    for seq in op.moved:
+        move = ops.MoveToDead(NO_GROUP, seq, op.ended, Reason.EXPIRED, op.detail, "host")
+        dead_id = state.new_id()
+        state.dead[dead_id] = _dead_letter(move, dead_id, state.messages[seq], _records(state, []))
+    apply(ops.Cancel(op.queue, op.seqs), state)
 
 
 @apply.register

@@ -17,6 +17,42 @@ from tests.processes import TIMEOUT_S, kill, run
 
 pytestmark = pytest.mark.slow
 
+THREAD_COMMAND = """
+import threading
+from django.core.management import BaseCommand
+from embedq.contrib.django import broker, start
+
+job, stopped = broker.job(lambda: 7, name="quick"), threading.Event()
+broker.on_worker_start(lambda: threading.Thread(target=stopped.wait).start())
+broker.on_worker_stop(lambda: stopped.set())
+
+def work():
+    threading.main_thread().join()
+    print(job.enqueue().result())
+
+class Command(BaseCommand):
+    def handle(self, **options):
+        start()
+        threading.Thread(target=work).start()
+"""
+#: The end of wsgi.py, with a thread that outlasts the server until the consumers have stopped.
+LASTING_THREAD = """
+import threading
+from embedq.contrib.django import broker
+
+stopped = threading.Event()
+broker.on_worker_stop(lambda: (print("drained"), stopped.set()))
+start()
+threading.Thread(target=stopped.wait, daemon=False).start()
+"""
+SERVER_COMMAND = """
+from django.core.management import BaseCommand
+
+class Command(BaseCommand):
+    def handle(self, **options):
+        import wsgi
+"""
+
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
@@ -66,6 +102,12 @@ def results(broker):
     return [broker.queue("results").get(TIMEOUT_S, auto_ack=True).body for _ in range(9)]
 
 
+def add_command(project, name, source):
+    (project / "shop/queues.py").unlink()
+    (project / "shop/management/commands").mkdir(parents=True)
+    (project / f"shop/management/commands/{name}.py").write_text(source)
+
+
 def use_own_broker(project):
     own = "from embedq import Broker; broker = Broker('q.db')"
     replace(project / "shop/queues.py", "from embedq.contrib.django import broker", own)
@@ -111,6 +153,31 @@ def test_runserver_runs_only_the_new_code_after_a_reload(project, broker):
         assert results(broker) == [["new", 0, True]] * 9
 
 
+@pytest.mark.skipif(
+    (3, 12) <= sys.version_info < (3, 12, 3),
+    reason="only on a Python that starts threads during its exit",
+)
+@pytest.mark.parametrize("caller", ["command", "command with django.test", "script"])
+def test_consumers_of_start_outlive_other_threads_outside_a_server(project, monkeypatch, caller):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    if caller == "script":
+        add_command(project, "report", "")
+        script = f"import django; django.setup(){THREAD_COMMAND}Command().handle()"
+        assert python("-c", script).splitlines() == ["7"]
+    else:
+        imports = "" if caller == "command" else "import django.test"
+        add_command(project, "report", imports + THREAD_COMMAND)
+        assert python("manage.py", "report").splitlines() == ["7"]
+
+
+@pytest.mark.parametrize("arguments", [("-c", "import wsgi"), ("manage.py", "serve")])
+def test_server_drains_without_waiting_for_other_threads(project, monkeypatch, arguments):
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    add_command(project, "serve", SERVER_COMMAND)
+    replace(project / "wsgi.py", "\nstart()", LASTING_THREAD)
+    assert python(*arguments).splitlines() == ["drained"]
+
+
 def test_sandbox_works_in_a_django_test_case(path):
     assert "Ran 3 tests" in python("manage.py", "test")
     assert not path.exists()
@@ -129,9 +196,7 @@ def test_configuration_errors(project, setting, arguments, expected):
     assert expected in python("manage.py", "runconsumers", *arguments, status=1)
 
 
-def test_test_runner_protects_the_real_queue(project):
-    runner = "TEST_RUNNER = 'embedq.contrib.django.test.DiscoverRunner'\n"
-    replace(project / "settings.py", "EMBEDQ = ", runner + "EMBEDQ = ")
+def test_default_test_runner_does_not_create_the_real_queue(project):
     with (project / "shop/tests.py").open("a") as tests:
         tests.write("    def test_without_a_sandbox(self): work.put(1)\n")
     assert "Ran 4 tests" in python("manage.py", "test")

@@ -142,13 +142,15 @@ def test_pool_of_a_project_without_the_embedq_application(project):
 
 # Django itself cannot open a SQLite test database file in a spawned test process.
 @needs("a start method other than spawn by default")
-def test_parallel_tests_have_their_own_databases_and_queues(project):
-    run_tests(RUNNER, "--parallel=2", "shop.tests.First", "shop.tests.Second")
+@pytest.mark.parametrize("runner", [[], [RUNNER]], ids=["default", "embedq"])
+def test_parallel_tests_have_their_own_databases_and_queues(project, runner):
+    run_tests(*runner, "--parallel=2", "shop.tests.First", "shop.tests.Second")
     assert len({each.read_text() for each in project.glob("*.queues")}) == 2
 
 
-def test_consumers_in_a_subprocess():
-    run_tests(RUNNER, "shop.tests.Subprocess")
+@pytest.mark.parametrize("runner", [[], [RUNNER]], ids=["default", "embedq"])
+def test_consumers_in_a_subprocess(runner):
+    run_tests(*runner, "shop.tests.Subprocess")
 
 
 PYTEST_FILE = f"""

@@ -65,10 +65,15 @@ def test_setting_disables_the_import(run_project):
     assert run_project("", settings="EMBEDQ_IMPORT_URLCONF = False") == ("False 1", "")
 
 
-def test_hook_in_the_urlconf_does_not_run_in_a_worker(run_project):
-    output, log = run_project("broker.on_worker_start(lambda: parent_process() and 1 / 0)")
-    assert output == "False 1"
-    assert "registers a hook without import_in_workers=True" in log
+def test_hook_in_the_urlconf_prevents_the_start_of_a_worker(run_project):
+    urls = """
+import os
+broker.on_worker_start(lambda: parent_process() and 1 / 0)
+broker.on("worker_refused", lambda event: (print(event.fields["error"], flush=True), os._exit(0)))
+"""
+    output, _ = run_project(urls)
+    assert "on_worker_start(urls.<lambda>)" in output
+    assert "import_in_workers=True" in output
 
 
 def test_urlconf_can_register_a_hook_for_workers(run_project):

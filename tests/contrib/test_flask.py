@@ -160,7 +160,7 @@ def test_gunicorn(project, arguments, mode):
             assert "processes" in client.get("/queues/").text
         process.terminate()
         assert process.wait(TIMEOUT_S) == 0
-        assert "run without" not in (project / "log.txt").read_text()
+        assert "cannot start" not in (project / "log.txt").read_text()
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from embedq.catalogue import CATALOGUE
 from embedq.cli.program import program
 from embedq.limits import LIMITS, MIB
 from embedq.storage.disk.files import prepare
-from embedq.storage.disk.space import DiskSpace
+from embedq.storage.disk.space import DiskSpace, minimum_bytes
 from tests.cli.harness import mode_of
 from tests.docs.markdown import ROOT, blocks
 from tests.platforms import needs
@@ -90,8 +90,9 @@ def test_every_storage_error_is_listed():
 
 
 def test_sizes_match_the_limits(path):
-    space = DiskSpace(prepare(path), LIMITS.disk_watermark_bytes, LIMITS.ballast_bytes)
-    sizes = [LIMITS.ballast_bytes, LIMITS.disk_watermark_bytes, space.resume_bytes]
+    watermark = LIMITS.disk_watermark_bytes
+    space = DiskSpace(prepare(path), watermark, LIMITS.ballast_bytes)
+    sizes = [LIMITS.ballast_bytes, watermark, minimum_bytes(watermark), space.resume_bytes]
     space.drop_ballast()
     sizes += [space.resume_bytes, LIMITS.wal_limit_bytes]
     assert re.findall(r"(\d+) MiB", PAGE) == [str(size // MIB) for size in sizes]

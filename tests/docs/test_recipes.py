@@ -127,12 +127,15 @@ def load_model():
 if __name__ == "__main__":
     with broker:
         handles = [transcribe.enqueue("a.wav") for _ in range(6)]
-        print(*{handle.result(timeout=60) for handle in handles})
+        print(os.getpid(), *{handle.result(timeout=60) for handle in handles})
 """
     (tmp_path / "shop.py").write_text(source_of("Loading a model once per worker") + application)
     done = processes.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert sorted((tmp_path / "loads.txt").read_text().split()) == sorted(done.stdout.split())
+    application, *workers = done.stdout.split()
+    loads = (tmp_path / "loads.txt").read_text().split()
+    assert application not in loads
+    assert [loads.count(each) for each in workers] == [1] * len(workers)
 
 
 def test_an_encrypted_argument_is_not_in_the_database(load, tmp_path):

@@ -52,8 +52,8 @@ def dead_letters(d, count):
     data.dead_letters(d.engine, "dead", count)
     yield
     queue = d.broker.queue("dead")
-    queue.dead.redrive(limit=count // 2)
-    queue.dead.purge()
+    queue.dead.redrive(all=True, limit=count // 2)
+    queue.dead.purge(all=True)
     queue.purge()
 
 
@@ -73,7 +73,7 @@ def message_expiry(d, count):
     data.put(d.engine, "expiring", count, expires_at_ms=d.engine.now_ms() + 1000)
     yield
     drain(d, "msg")
-    d.broker.queue("expiring").dead.purge()
+    d.broker.queue("expiring").dead.purge(all=True)
 
 
 @workload

@@ -98,6 +98,7 @@ def journals(engine, seqs, failed_in_s=FAR_S):
         "job_progress": {"report": empty},
         "job_signal": {"name": name, "sent": now, **result},
         "job_state": {"continuations": 1},
+        "schedule_job": {"schedule": name},
         "job_log": {"origin": "n", "attempt": 1, "run": 1, "total": 0, "lines": empty},
         "job_failure": {"origin": "n", "attempt": 1, "failed": failed, "error": empty},
         "step_run": {"grp": 0, "attempt": 1, "name": name, "started": now},

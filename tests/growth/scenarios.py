@@ -16,7 +16,7 @@ from embedq.broker import call_records, idempotence
 from embedq.broker.acks import DropLeasesTask, ReleaseUnstartedTask
 from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask
 from embedq.broker.core import BarrierTask, ExclusiveOpsTask
-from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Nack
+from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Nack, Released
 from embedq.broker.encoding import row_from_draft
 from embedq.broker.engine import Engine
 from embedq.broker.imported import ImportedLetter
@@ -174,6 +174,9 @@ def puts(d):
     asyncio.run(Engine.aput(engine, plain, b""))
     d.broker.queue("puts").put(b"", dedup_key="key", ordering_key="key", priority=1, ttl="30d")
     d.engine.admin.extend_dedup_keys("puts", [("key", 1 << 50)])
+    for key in ("file:a:1", "file:a:2"):
+        d.broker.queue("puts").put(b"", dedup_key=key)
+    d.engine.admin.keep_latest_file_keys("puts", [("file:a:1", "a"), ("file:b:1", "b")])
     d.broker.queue("bounded", max_length=5).put(b"")
     dropping.put_many([b"", b""])
     d.broker.queue("unique", max_length=1).stats()
@@ -191,6 +194,7 @@ def settlements(d):
     group = engine.group(engine.queue("settle"))
     for how in (RELEASED, RELEASED_TO_TAIL, Nack(tail=True), Nack(data.ERROR)):
         engine.settle([(lease, how) for lease in engine.claim(group, 6)])
+    engine.settle([(lease, Released(delay_s=1)) for lease in engine.claim(group, 1)])
     leases = engine.claim(group, 5)
     engine.ack(*leases[:2])
     engine.reject(leases[2])
@@ -266,11 +270,18 @@ def groups(d):
 
 
 @scenario
-def skipped_backlog(d):
-    queue, _ = yield from _around(d, "skipped")
-    queue.group("late", start="auto")
-    queue.group("late", start="beginning")
-    assert len(queue.get_many(9, group="late", auto_ack=True)) == 6
+def later_group(d):
+    queue, _ = yield from _around(d, "later", retain="1d")
+    queue.settle(queue.get_many(6)[1::2])
+    d.engine.admin.imply_group("later", "late")
+    assert len(queue.get_many(9, group="late", auto_ack=True)) == 3
+
+
+@scenario
+def expiry_without_group(d):
+    d.broker.queue("ungrouped").put(b"", ttl="1s")
+    yield
+    d.run("2s")
 
 
 @scenario
@@ -279,6 +290,13 @@ def group_removal(d):
     queue.group("other", start="beginning")
     queue.settle(queue.get_many(6))
     queue.group("other").remove()
+
+
+@scenario
+def last_group_removal(d):
+    queue, _ = yield from _around(d, "last_removal", retain="1d")
+    queue.settle(queue.get_many(3))
+    queue.group("default").remove()
 
 
 @scenario
@@ -306,8 +324,8 @@ def dead_letters(d):
     )
     d.engine.admin.import_dead_letters("dead", [letter, replace(letter, group="imported")])
     queue.group("imported", start="end")
-    queue.dead.redrive(limit=4)
-    queue.dead.purge()
+    queue.dead.redrive(all=True, limit=4)
+    queue.dead.purge(all=True)
 
 
 @scenario
@@ -412,7 +430,7 @@ def failures(d):
     seq = d.engine.seq_of(handle.status().id)
     d.engine.admin.job_save_late_step(seq, 1, "late", b"1")
     d.run("2s")
-    d.broker.queue(JOBS).dead.purge()
+    d.broker.queue(JOBS).dead.purge(all=True)
     d.broker.job(print).on_failure(d.app.notify)
 
 
@@ -460,7 +478,7 @@ def workflows(d):
 @scenario
 def schedules(d):
     jobs = d.broker.jobs
-    jobs.set_schedule("report", d.app.echo, every="1h")
+    jobs.set_schedule("report", d.app.echo, every="1h", overlap="skip")
     yield
     jobs.run_schedule("report")
     jobs.backfill_schedule("report", 0, 3600)

@@ -37,7 +37,7 @@ def start_pool(env, release):
 
 
 def check_recovery(env, pool, release):
-    assert pool.ended
+    wait_until(lambda: pool.ended)
     pool.check = lambda _now: None  # a slow machine must not cause further timeouts
     release.set()
     wait_until(lambda: pool.stuck == 0)

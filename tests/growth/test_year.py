@@ -132,8 +132,8 @@ class Shop:
             broker.get_job(paid).signal("paid")
             broker.get_job(cancelled).cancel(cleanup=True)
             broker.jobs.remove_schedule(schedule)
-        self.jobs.dead.purge()
-        self.unread.dead.purge()
+        self.jobs.dead.purge(all=True)
+        self.unread.dead.purge(all=True)
         broker.queue(self.purged.queue).purge()
         for _ in range(2):
             self.events.put(bytes(4000), dedup_key=key(), ordering_key=key())
@@ -149,6 +149,8 @@ class Shop:
             debounced.enqueue(key())
         schedule = key()
         broker.jobs.set_schedule(schedule, self.digest, every="8d")
+        for _ in range(2):  # the runs overlap
+            broker.jobs.run_schedule(schedule)
         self.records.waiting = [
             self.order.enqueue(key()).id,
             self.order.enqueue(key()).id,

@@ -208,7 +208,7 @@ def test_burst_waits_for_the_group_lookup_of_an_earlier_consumer(
     broker, lookups, publish, connect
 ):
     if broker.queue("q/1").policy.max_length is None:
-        broker.queue("q/1").group("first", start="auto")  # later groups start at the end
+        broker.queue("q/1").group("first", start="auto")
     assert receive_burst(broker, connect, publish, lookups["default"]) == SHORT_BURST
 
 

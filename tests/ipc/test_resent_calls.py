@@ -45,7 +45,7 @@ READS = {
 IN_MEMORY = {
     "limit_keys_exchange", "report_metrics", "report_process",
     "schedule_withdraw", "job_renew_failure_handlers", "exchange_subscribers",
-    "set_attempt_limits", "job_report_waiting",
+    "set_attempt_limits", "job_report_waiting", "report_timeout",
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",
@@ -189,6 +189,7 @@ RECORDED = {
 #: These declare what a running process needs, or report its state. The last call prevails.
 DECLARATIONS = {
     "declare_group": lambda _: ["orders", "audit", "auto"],
+    "imply_group": lambda _: ["orders", "audit"],
     "feed_register": lambda r: ["orders", "spark", r.put(), None],
     "group": lambda _: ["orders", "audit", "end"],
     "job_register": lambda _: ["orders"],
@@ -207,6 +208,9 @@ DECLARATIONS = {
 KEYED = {
     "extend_dedup_keys": lambda r: (
         r.put(dedup_key="k", dedup_window_ms=60_000) and ["orders", [("k", 1 << 50)]]
+    ),
+    "keep_latest_file_keys": lambda r: (
+        r.put(dedup_key="old", dedup_window_ms=60_000) and ["orders", [("file:a:1", "old")]]
     ),
     "feed_commit": lambda r: [*offset_group(r), r.put()],
     "import_dead_letters": lambda _: ["orders", [LETTER]],

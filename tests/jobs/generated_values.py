@@ -4,7 +4,7 @@ import dataclasses
 import enum
 import itertools
 import random
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
@@ -15,6 +15,8 @@ import msgspec
 import pydantic
 
 BERLIN = ZoneInfo("Europe/Berlin")
+#: The clocks change within the following week.
+START = datetime(2027, 3, 25, 9, tzinfo=BERLIN)
 ZONES = [
     None,
     UTC,
@@ -166,3 +168,13 @@ def exact_form(value):
             zone = timezone(value.utcoffset())
         return cls, repr(value.replace(tzinfo=zone))
     return cls, repr(value)
+
+
+class Seasonal(tzinfo):
+    """A zone without an IANA key."""
+
+    def utcoffset(self, value):
+        return value and timedelta(hours=value.month // 7)
+
+    def dst(self, _value):
+        return None

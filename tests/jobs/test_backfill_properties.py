@@ -9,8 +9,7 @@ from embedq import Broker, current_job
 from embedq.testing import Sandbox
 
 SKIPPED_MIDNIGHT = datetime(2026, 9, 6, 4, tzinfo=UTC)
-#: A zone, and a time at which its clocks changed. cronsim mishandles changes that do not begin
-#: and end on a full local hour, so Australia/Lord_Howe and Pacific/Chatham are left out.
+#: A zone, and a time at which its clocks changed.
 CHANGES = [
     ("Europe/Paris", datetime(2026, 3, 29, 1, tzinfo=UTC)),
     ("Europe/Paris", datetime(2026, 10, 25, 1, tzinfo=UTC)),
@@ -21,6 +20,10 @@ CHANGES = [
     ("America/St_Johns", datetime(2026, 3, 8, 5, 30, tzinfo=UTC)),  # 3.5 hours behind UTC
     ("America/St_Johns", datetime(2026, 11, 1, 4, 30, tzinfo=UTC)),
     ("Pacific/Apia", datetime(2011, 12, 30, 10, tzinfo=UTC)),  # by a day
+    ("Australia/Lord_Howe", datetime(2026, 4, 4, 15, tzinfo=UTC)),  # by half an hour
+    ("Australia/Lord_Howe", datetime(2026, 10, 3, 15, 30, tzinfo=UTC)),
+    ("Pacific/Chatham", datetime(2026, 4, 4, 14, tzinfo=UTC)),  # at 03:45
+    ("Pacific/Chatham", datetime(2026, 9, 26, 14, tzinfo=UTC)),
 ]
 EXPRESSIONS = st.tuples(
     st.sampled_from(["", "0 ", "15,45 "]),

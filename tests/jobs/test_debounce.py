@@ -521,7 +521,7 @@ def test_order_outlasts_the_record_of_a_successor_that_expired():
         sandbox.advance("2s")
         debounced.using(ttl="1m").enqueue(1)
         sandbox.advance("1h")
-        assert broker.queue("job").dead.purge() == 1
+        assert broker.queue("job").dead.purge(all=True) == 1
         sandbox.advance("30d")
         third = debounced.enqueue(2)
         sandbox.advance("1h")

@@ -395,7 +395,7 @@ def test_dead_event_names_the_job(idle, clock, how):
     notices = []
     idle.on("dead", notices.append)
     idle.job(charge, name="charge", queue="q").using(ttl=1).enqueue(1)
-    idle.queue("plain").group(start="auto")  # otherwise the expired message is only deleted
+    idle.queue("plain").group(start="auto")  # so that the dead letter has a group
     idle.queue("plain").put({"job": "charge"}, ttl=1)
     clock.advance(5 if how == "expire" else 0)
     for queue in ("q", "plain"):

@@ -94,7 +94,7 @@ def test_calls_that_become_ready_later_take_turns(sandbox, seen):
     is_repaired = True
     broker.queue("q").pause()
     sandbox.advance(60)
-    broker.queue("q").dead.redrive()
+    broker.queue("q").dead.redrive(all=True)
     broker.queue("q").resume()
     sandbox.run_until_idle()
     assert sorted(seen[:6]) == ["a", "d", "r", "s", "u2", "x"]
@@ -131,7 +131,7 @@ def test_routine_events_do_not_read_the_backlog_again(sandbox, seen, monkeypatch
         run(name, 2)
     job.enqueue("dead")
     run("dead")
-    queue.dead.redrive()
+    queue.dead.redrive(all=True)
     run("dead", 2)
     for name in ("a1", "u"):
         job.using(unique_key="u", debounce=0).enqueue(name)

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
+from contextvars import Context
 from functools import partial
 from itertools import combinations, pairwise, product
 from typing import NamedTuple
@@ -201,7 +202,8 @@ def must_time_out():
 
 def finish(token):
     """End an attempt of the main call: with the row's event, and afterwards with a result."""
-    record("held while running", app.is_held("main"))
+    # The empty context is that of another producer. The call itself would enqueue its successor.
+    record("held while running", Context().run(app.is_held, "main"))
     event = app.row.event
     if event == "cancel":
         app.broker.get_job(current_job().id).cancel(force=True)

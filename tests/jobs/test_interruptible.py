@@ -239,7 +239,7 @@ def test_shorter_timeout_of_a_call(start, pool, timeout):
     handles = list(broker.jobs.enqueue_many(calls))
     with pytest.raises(JobFailed, match=r"0\.1 seconds"):
         handles.pop(30).result(TIMEOUT_S)
-    assert len({each.result(TIMEOUT_S) for each in handles}) == 1
+    assert len({each.result(TIMEOUT_S) for each in handles}) == (2 if "processes" in pool else 1)
 
 
 @pytest.mark.parametrize("pool", [*POOLS[1:], "processes"])

@@ -220,7 +220,7 @@ def test_redrive_of_the_parent_reads_the_result_by_the_corrected_annotation(app)
     assert handle.status().attempts == 1
     corrected = Broker("app.db")
     deploy_parent(corrected, str | None)
-    corrected.queue("parent").dead.redrive()
+    corrected.queue("parent").dead.redrive(all=True)
     assert handle.result() == [None]
     assert runs == [str]
 

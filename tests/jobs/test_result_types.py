@@ -5,6 +5,7 @@ import logging
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
@@ -255,3 +256,11 @@ def test_step_result_of_0_10_0_is_read_as_before():
 
 
 declared = declare_in_worker()
+
+
+def test_nested_sets_keep_their_types_in_a_process_with_another_order():
+    value, codec = {frozenset("az"), frozenset({"m", Path("n")})}, UNTYPED
+    stored = encode_result(codec, value, "the result")
+    for order in (b'["a","z"]', b'["z","a"]'):
+        data = stored.replace(b'["a","z"]', order).replace(b'["z","a"]', order)
+        assert decode_result(codec, data, "the result", str) == value

@@ -338,7 +338,7 @@ def test_purged_jobs_leave_no_failures(app, box, remove):
     box.advance("2h")
     clean(app)
     if remove == "purge":
-        app.queue(job.queue).dead.purge()
+        app.queue(job.queue).dead.purge(all=True)
         assert len(found(app, "gone")) == 1
         clean(app)
     else:
@@ -446,7 +446,7 @@ def test_schedule_keeps_the_outcome_of_its_last_run(app, box, outcome):
     assert app.jobs.schedules()[0].last_state == expected
     app.jobs.pause_schedule("s")
     box.advance("8d")
-    app.queue(job.queue).dead.purge()
+    app.queue(job.queue).dead.purge(all=True)
     clean(app)
     assert rows(app, "job") == []
     assert app.jobs.set_schedule("s", job, "0 1 29 2 *").last_state == expected

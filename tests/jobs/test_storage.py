@@ -16,6 +16,7 @@ from embedq import (
     current_job,
     gather,
     step,
+    wait_for,
 )
 from embedq.broker.core import StoreOnlyTask
 from embedq.storage import schema
@@ -49,6 +50,10 @@ def populate(path, backup=None):
         child = broker.job(lambda: None, name="child")
         parent = broker.job(lambda: gather("all", [child.call()]), name="parent").enqueue()
         parent.result(TIMEOUT_S)
+        waiting = broker.job(lambda: wait_for("never"), name="waiting")
+        broker.jobs.set_schedule("overlapping", waiting, "0 0 29 2 *")
+        for _ in range(2):
+            broker.jobs.run_schedule("overlapping")
         broker.job(lambda: None, name="late").using(delay="1h").enqueue().signal("early", 1)
         once = step.using(retry=RetryPolicy(max_attempts=1))
         broker.job(lambda: once("parse", int, "x"), name="failing").enqueue()

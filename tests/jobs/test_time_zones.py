@@ -1,24 +1,27 @@
-"""A datetime argument or result arrives in its zone, and a time does too or is refused."""
+"""A datetime argument or result arrives in its zone, also in constructors and validators."""
 
-from dataclasses import dataclass
-from datetime import UTC, datetime, time, timedelta, tzinfo
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated
+from zoneinfo import ZoneInfo
 
+import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 import embedq
 from embedq import Broker, InvalidPayload, JobFailed
 from embedq.jobs.workflows.call_digest import digest_calls
-from tests.jobs.generated_values import BERLIN
+from tests.jobs.generated_values import BERLIN, START, Seasonal
 from tests.processes import TIMEOUT_S
 
 if TYPE_CHECKING:
     import datetime as dt  # noqa: F401
 
-#: The clocks change within the following week.
-START = datetime(2027, 3, 25, 9, tzinfo=BERLIN)
 WEEK_LATER = "2027-04-01T09:00:00+02:00"
+OBSERVED = []
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +32,6 @@ class Meeting:
 class Booking(pydantic.BaseModel, frozen=True):
     at: pydantic.AwareDatetime = pydantic.Field(alias="At")
     note: str = ""
-
-
-class Seasonal(tzinfo):
-    def utcoffset(self, value):
-        return value and timedelta(hours=value.month // 7)
-
-    def dst(self, _value):
-        return None
 
 
 @pytest.fixture
@@ -99,7 +94,7 @@ def test_zone_survives_a_schedule_a_continuation_and_a_redrive(app, embedq_sandb
 
     app.jobs.set_schedule("remind", remind, every="1h", args=[START, 1])
     embedq_sandbox.advance("1h")
-    app.queue("remind").dead.redrive()
+    app.queue("remind").dead.redrive(all=True)
     embedq_sandbox.run_until_idle()
     assert seen == [WEEK_LATER] * 3
 
@@ -141,13 +136,148 @@ def test_zone_that_a_validator_has_chosen_is_kept(app):
     assert received.at.isoformat() == "2027-03-25T08:00:00+00:00"
 
 
-def test_time_with_a_named_zone_is_refused_as_an_argument_and_kept_as_a_result(app):
-    def opening() -> time:
-        return START.timetz()
+def test_zone_that_a_validator_has_chosen_is_kept_although_the_offset_is_the_same(app):
+    class InUTC(pydantic.BaseModel):
+        at: Annotated[datetime, pydantic.AfterValidator(lambda at: at.astimezone(UTC))]
 
-    with pytest.raises(InvalidPayload, match="time zone"):
-        echo_job(app, time).enqueue(START.timetz())
-    assert app.job(opening).enqueue().result().tzinfo is BERLIN
+    sent = {"at": START.replace(tzinfo=ZoneInfo("Europe/London"))}
+
+    @app.job
+    def convert(value: InUTC) -> InUTC:
+        assert value.at.tzinfo is UTC
+        return sent
+
+    assert convert.enqueue(sent).result().at.tzinfo is UTC
+
+
+def test_time_keeps_its_named_zone(app):
+    assert echo_job(app, time).enqueue(START.timetz()).result().tzinfo is BERLIN
+
+
+def observe(at):
+    """Record what a constructor or a validator receives."""
+    OBSERVED.append(week_later(at))
+    return at
+
+
+Observed = Annotated[datetime, pydantic.AfterValidator(observe)]
+
+
+@dataclass
+class Week:
+    start: datetime
+    end: datetime = field(init=False)
+
+    def __post_init__(self):
+        self.end = observe(self.start) + timedelta(days=7)
+
+
+class Renamed(msgspec.Struct, rename="camel", frozen=True):
+    starts_at: datetime
+
+    def __post_init__(self):
+        observe(self.starts_at)
+
+
+class Packed(Renamed, array_like=True, tag=True, frozen=True):
+    pass
+
+
+class Trial(pydantic.BaseModel):
+    start: pydantic.AwareDatetime = pydantic.Field(alias="Start")
+    end: datetime | None = None
+
+    def model_post_init(self, _context):
+        self.end = observe(self.start) + timedelta(days=7)
+
+
+class Strict(pydantic.BaseModel, strict=True):
+    at: Observed
+    days: tuple[date, ...] = (date(2027, 1, 5),)
+    due: dict[int, int | date] = {7: date(2027, 1, 5)}
+
+
+class Listed(pydantic.RootModel[dict[int, list[Observed]]]):
+    pass
+
+
+Weeks = TypeAliasType("Weeks", "Week | list[Weeks]")
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Week, Week(START)),
+        ("Week | dt.date | None", Week(START)),
+        (dict[int, tuple[str, Week]], {7: (START.isoformat(), Week(START))}),
+        (Renamed, Renamed(START)),
+        (frozenset[Renamed], frozenset({Renamed(START)})),
+        (Packed, Packed(START)),
+        (Trial, Trial(Start=START)),
+        (Booking | Trial, Trial(Start=START)),
+        (Strict, Strict(at=START)),
+        (Listed, Listed({1: [START]})),
+        (Weeks, [[Week(START)]]),
+    ],
+)
+def test_constructors_and_validators_see_the_zone(app, annotation, value):
+    OBSERVED.clear()
+    received = echo_job(app, annotation).enqueue(value).result()
+    assert set(OBSERVED) == {WEEK_LATER}
+    assert received == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "item"), [(float | Decimal, Decimal("1.10")), (list[int] | tuple[str, ...], ("1",))]
+)
+def test_strict_model_with_a_zone_keeps_the_member_of_a_union(app, kind, item):
+    class Offer(pydantic.BaseModel, strict=True):
+        at: datetime
+        item: kind
+
+    value = Offer(at=START, item=item)
+    assert repr(echo_job(app, Offer).enqueue(value).result()) == repr(value)
+
+
+def test_validator_that_expects_text_still_receives_it(app):
+    class Parsed(pydantic.BaseModel):
+        at: Annotated[datetime, pydantic.BeforeValidator(datetime.fromisoformat)]
+
+    received = echo_job(app, Parsed).enqueue(Parsed.model_construct(at=START)).result()
+    assert week_later(received.at) == WEEK_LATER
+
+
+def test_zone_of_a_field_with_a_custom_json_form_is_kept(app):
+    class Labelled(pydantic.BaseModel):
+        other: Observed
+        at: Annotated[
+            datetime,
+            pydantic.PlainSerializer(lambda at: [at.isoformat()]),
+            pydantic.BeforeValidator(lambda at: at[0] if isinstance(at, list) else at),
+        ]
+
+    OBSERVED.clear()
+    received = echo_job(app, Labelled).enqueue(Labelled(at=START, other=START)).result()
+    assert {week_later(received.at), *OBSERVED} == {WEEK_LATER}
+
+
+def test_other_changes_of_a_value_with_a_zone_are_refused(app):
+    @dataclass(frozen=True)
+    class InRoom(Meeting):
+        room: str
+
+    with pytest.raises(InvalidPayload, match="would be lost"):
+        echo_job(app, Meeting).enqueue(InRoom(START, "A"))
+
+
+def test_hint_does_not_ask_for_a_zone_if_another_field_would_change(app):
+    class Invoice(pydantic.BaseModel):
+        at: datetime
+        due: date | str
+
+    with pytest.raises(InvalidPayload, match="date would arrive as str") as raised:
+        echo_job(app, Invoice | Booking).enqueue(Invoice(at=START, due=START.date()))
+    assert "actual type" in raised.value.hint
 
 
 def test_call_of_0_10_0_has_the_same_digest_and_keeps_its_offset(broker):

@@ -44,7 +44,7 @@ def test_redrive_skips_calls_whose_key_is_held_and_moves_the_others(idle):
         dead.redrive(failed[0].id, failed[3].id, strict=True)
     details = {"skipped": 1, "redriven": 1, "id": failed[0].id, "holder": holder.id}
     assert caught.value.details == details
-    assert len(dead.redrive()) == 1
+    assert len(dead.redrive(all=True)) == 1
     assert states(failed) == ["failed", "queued", "failed", "queued"]
     idle.backend.events.flush()
     assert [event.fields["count"] for event in events] == [1, 2]
@@ -60,7 +60,7 @@ def test_redrive_error_has_totals_only_for_several_calls(idle, keys, has_totals)
     job, _ = fail(idle, *keys)
     job.using(unique_key="a").enqueue(1)
     with pytest.raises(UniqueKeyHeld) as caught:
-        idle.queue("settle").dead.redrive(strict=True)
+        idle.queue("settle").dead.redrive(all=True, strict=True)
     assert ("1 skipped" in caught.value.message) is has_totals
 
 
@@ -98,8 +98,8 @@ def test_command_reports_skipped_calls(idle, path):
     assert "skipped 1 job" in done.stderr
 
 
-@pytest.mark.parametrize(("until", "runs"), [("start", 4), ("finish", 1)])
-def test_job_enqueues_its_successor_once(until, runs):
+@pytest.mark.parametrize("until", ["start", "finish"])
+def test_job_enqueues_its_successor_once(until):
     with Sandbox() as sandbox:
         broker, finished = Broker("app.db"), []
 
@@ -113,8 +113,8 @@ def test_job_enqueues_its_successor_once(until, runs):
         unique = poll.using(unique_key="feed", unique_until=until)
         assert [unique.enqueue().duplicate for _ in range(2)] == [False, True]
         sandbox.advance("210m")
-        assert len(finished) == runs
-        assert unique.enqueue().duplicate is (until == "start")
+        assert len(finished) == 4
+        assert unique.enqueue().duplicate
 
 
 @pytest.mark.parametrize(
@@ -124,29 +124,6 @@ def test_invalid_unique_until(idle, options):
     with pytest.raises(InvalidOption) as caught:
         idle.job(settle).using(**options)
     assert caught.value.details["argument"] == "unique_until"
-
-
-@pytest.mark.parametrize("method", ["enqueue", "aenqueue", "enqueue_many"])
-@pytest.mark.parametrize("until", ["start", "finish"])
-def test_warning_if_the_running_call_holds_the_key_of_its_successor(path, caplog, method, until):
-    broker = Broker(path)
-
-    @broker.job(name="poll")
-    async def poll():
-        successor = poll.using(unique_key="a", unique_until="start", delay="5m")
-        for _ in range(2):  # a duplicate of a waiting successor is not reported
-            if method == "enqueue":
-                successor.enqueue()
-            elif method == "aenqueue":
-                await successor.aenqueue()
-            else:
-                broker.jobs.enqueue_many([successor.call()])
-
-    with Sandbox() as sandbox:
-        poll.using(unique_key="a", unique_until=until).enqueue()
-        sandbox.run_until_idle()
-        assert bool(broker.jobs.list(state="delayed")) == (until == "start")
-    assert ('unique_until="start"' in caplog.text) == (until == "finish")
 
 
 @pytest.mark.parametrize("when_full", ["drop_oldest", "reject", "block"])

@@ -131,7 +131,7 @@ def test_step_is_not_repeated_by_a_retry_or_a_redrive(embedq_sandbox, case, is_a
             handle.result()
         assert ("`-> None`" in str(caught.value)) == (case in UNSTORABLE)
         assert handle.status().attempts == 1
-        broker.queue("order").dead.redrive()
+        broker.queue("order").dead.redrive(all=True)
     corrected = {"validator": (Any, "{'x': 1}")}
     function.__annotations__["return"], expected = corrected.get(case, (None, "None"))
     assert (handle.result(), runs) == (expected, [1])

@@ -226,7 +226,7 @@ def test_body_keeps_its_fields_through_a_retry_and_a_redrive(location):
 
         queue.put_many([sent := Change(name=None)])
         wait_until(queue.dead.list)
-        queue.dead.redrive()
+        queue.dead.redrive(all=True)
         wait_until(lambda: len(seen) == 3)
     assert [(each, patch(each)) for each in seen] == [(sent, PATCH)] * 3
 

@@ -79,6 +79,8 @@ def work(how: str):
 
 
 async def async_work(how: str):
+    if how == "return":
+        return
     if how == "tool":
         start_tool("tool")
     with suppress(asyncio.CancelledError):
@@ -204,36 +206,44 @@ def test_calls_after_an_abort_keep_their_order_and_attempts(job_location, start)
     assert wait_for("recycled") == pid
 
 
-def test_only_a_failure_before_the_next_success_replaces_after_a_timeout(start):
-    _, jobs = start()
-    pid = next_pid(jobs)
-    for calls, is_replaced in [
-        (["work block", "work return", "work fail"], False),
-        (["work fail"], True),
-        (["other return", "work suspend", "other reject"], True),
-        (["async block", "work return", "work fail"], True),
-    ]:
-        for name, how in map(str.split, ["work block", *calls]):
-            jobs[name].using(timeout=0.1 if how == "block" else None).enqueue(how)
-        previous, pid = pid, next_pid(jobs)
-        assert (pid != previous) == is_replaced, calls
-
-
-def test_retry_after_a_timeout_is_a_failure_only_if_it_has_a_cause(start):
-    _, jobs = start(retry=RetryPolicy(2))
-    pid = next_pid(jobs)
-    jobs["work"].using(timeout=0.1, max_attempts=1).enqueue("block")
-    assert jobs["other"].enqueue("poll").result(TIMEOUT_S) == pid
-    assert jobs["other"].enqueue("reconnect").result(TIMEOUT_S) != pid
+@pytest.mark.parametrize("name", ["work", "async"])
+def test_calls_after_a_timeout_keep_their_order_and_attempts(job_location, start, name):
+    broker, jobs = start(prefetch=20, retry=RetryPolicy(5))
+    calls = [jobs["work"].call(str(each)) for each in range(60)]
+    calls.insert(40, jobs[name].using(timeout=0.1, max_attempts=1).call("block"))
+    handles = list(broker.jobs.enqueue_many(calls))
+    timed_out, pid = handles.pop(40), wait_for("blocked")
+    assert [each.result(TIMEOUT_S) == pid for each in handles] == [True] * 40 + [False] * 20
+    assert [each for each in notes("calls") if each != "block 1"] == [f"{n} 1" for n in range(60)]
+    assert timed_out.status().error.type == "Timeout"
+    assert wait_for("recycled") == pid
 
 
 @pytest.mark.parametrize("options", [{"handler": consume}, {"handler": consume_batch, "batch": 1}])
-def test_explicit_outcomes_of_a_consumer_count_after_a_timeout(start, options):
+def test_timeout_of_a_consumer_replaces_the_process(start, options):
     broker, _ = start(timeout=1, **options)
-    broker.queue("q").put_many(["block", "ack", "reject", "block", "reject", "ack"])
-    wait_until(lambda: len(notes("pids")) == 6)
-    pids = notes("pids")
-    assert [each == pids[0] for each in pids] == [True] * 5 + [False]
+    broker.queue("q").put_many(["reject", "block", "reject", "ack"])
+    wait_until(lambda: len(notes("pids")) == 4)
+    first, _, second, _ = pids = notes("pids")
+    assert pids == [first, first, second, second]
+    assert first != second
+
+
+def test_only_a_failure_before_the_next_success_replaces_after_a_cancelled_task(start):
+    _, jobs = start(retry=RetryPolicy(2, base=0))
+    pid = next_pid(jobs)
+    for calls, is_replaced in [
+        (["other poll"], False),
+        (["async return", "work fail"], False),
+        (["other reconnect"], True),
+        (["other return", "work suspend", "other reject"], True),
+    ]:
+        abort(jobs["async"].enqueue("block"))
+        (folder() / "blocked").unlink()
+        handles = [jobs[name].enqueue(how) for name, how in map(str.split, calls)]
+        wait_until(lambda: handles[-1].status().finished)  # noqa: B023
+        previous, pid = pid, next_pid(jobs)
+        assert (pid != previous) == is_replaced, calls
 
 
 @pytest.mark.parametrize("name", ["async", "convert"])
@@ -251,13 +261,6 @@ def test_abort_of_an_async_job_with_a_subprocess_replaces_the_process(start):
     _, jobs = start()
     assert abort(jobs["async"].enqueue("tool")) != next_pid(jobs)
     wait_until(lambda: has_exited(wait_for("tool")))
-
-
-def test_timeout_of_a_job_with_a_subprocess_keeps_the_process(start):
-    _, jobs = start()
-    pid = next_pid(jobs)
-    jobs["convert"].using(timeout=0.2).enqueue("progress")
-    assert next_pid(jobs) == pid
 
 
 @pytest.mark.parametrize(
@@ -294,9 +297,10 @@ def test_subprocess_outlives_a_call_that_was_not_aborted(start, cause):
 def test_replacement_ends_only_the_subprocesses_of_the_start_up(start):
     note("may stop")
     _, jobs = start(has_hooks=True)
+    jobs["other"].enqueue("launch").result(TIMEOUT_S)
+    # The start times of processes are coarse, so the next call must not follow immediately.
+    jobs["other"].using(delay=0.2).enqueue("return").result(TIMEOUT_S)
     jobs["work"].using(timeout=0.1).enqueue("block")
-    jobs["other"].enqueue("launch")
-    jobs["work"].enqueue("fail")
     next_pid(jobs)
     first = ["start with 0 tools", "stop with 1 tools", "exit with 1 tools"]
     assert notes("hooks") == [*first, "start with 0 tools"]

@@ -83,7 +83,7 @@ def test_removed_group_can_be_recreated_immediately(broker, probe):
     queue = broker.queue("q")
     queue.group("keeper", start="auto")
     for _ in range(3):
-        queue.group("g", start="auto")
+        queue.group("g", start="end")
         assert probe.run(lambda client, then: client.broker.find("q", "g", then)) is None
         queue.put(b"x")
         taken = probe.run(lambda client, then: client.broker.take("q", 9, then, group="g"))

@@ -59,6 +59,20 @@ def test_pipelined_puts_of_a_connection_keep_their_order(producer, when_full, ma
     assert [each.body for each in queue.peek(100)] == BODIES[-max_length:]
 
 
+def test_puts_that_create_a_declared_group_keep_their_order(producer, monkeypatch):
+    queue = producer.queue("plain", bytes)
+    queue.pause()
+    queue.consumer(lambda _: None, group="audit")
+    delayed = first_call_delayed(producer.holder.open_for_put, 0.05)
+    monkeypatch.setattr(producer.holder, "open_for_put", delayed)
+
+    async def put_all():
+        await asyncio.gather(*map(queue.aput, BODIES))
+
+    asyncio.run(put_all())
+    assert [each.body for each in queue.peek(100)] == BODIES
+
+
 def test_cancelled_put_does_not_block_or_reorder_the_later_ones(host, recounts):
     queue = host.queue("bounded", bytes, max_length=100)
 

@@ -176,18 +176,17 @@ def test_calls_inside_atomic_are_transactional(project):
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_error_in_a_test_case_names_the_test_runner(project):
+def test_status_in_a_test_case_under_the_default_runner(project):
     project("embedq.contrib.django.outbox")
     Path("shop/tests.py").write_text("""
 from django.db import transaction
 from django.test import TestCase
-from embedq import OutboxError
 from shop.tasks import double
 
-class WithoutTheRunner(TestCase):
+class Status(TestCase):
     def test(self):
         handle = transaction.atomic(double.enqueue)(21)
-        self.assertRaisesRegex(OutboxError, "TEST_RUNNER", handle.status)
+        self.assertEqual(handle.status().state, "queued")
 """)
     assert "Ran 1 test" in python("-m", "django", "test", "shop")
 
@@ -261,8 +260,7 @@ class Tests(TransactionTestCase):
         self.assertEqual(state(), before)
         self.assertEqual(connection.pool.get_stats()["pool_size"], 1)
 """)
-    runner = "--testrunner=embedq.contrib.django.test.DiscoverRunner"
-    assert "Ran 1 test" in python("-m", "django", "test", "--noinput", runner, "shop")
+    assert "Ran 1 test" in python("-m", "django", "test", "--noinput", "shop")
 
 
 def test_wheel_contains_the_migration(tmp_path):

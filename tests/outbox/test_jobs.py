@@ -253,7 +253,7 @@ def test_id_resolves_as_long_as_the_job_exists(brokers, database, clock, release
         with pytest.raises(JobFailed):
             handle.result(TIMEOUT_S)
         results.append(6)
-        broker.queue("job").dead.redrive()
+        broker.queue("job").dead.redrive(all=True)
         assert handle.result(TIMEOUT_S) == 6
         wait_until(lambda: database.rows() == 0)
     broker = brokers(clock=clock)  # without a relay

@@ -10,6 +10,7 @@ import warnings
 from contextlib import closing
 
 import pytest
+import sqlalchemy
 
 from embedq import Broker, Limits, OutboxError, OutboxNotAttached, UsageError, WrongVersion
 from embedq.app.outbox.table import Table
@@ -441,3 +442,56 @@ def test_insert_in_the_same_process_wakes_the_relay(database, brokers, monkeypat
         for count in (1, 2, 3):
             commit(database, queue, count)
             wait_until(lambda count=count: len(bodies(queue)) == count)
+
+
+@only_sqlite
+@pytest.mark.parametrize("is_running", [False, True])
+def test_second_unnamed_outbox_does_not_replace_the_first(brokers, database, tmp_path, is_running):
+    broker, other = brokers(), Database(f"sqlite:///{tmp_path / 'other.db'}")
+    if is_running:
+        broker.start()
+    second = broker.outbox(other.connect)
+    second.create_table()
+    commit(database, broker.queue("q"), b"first")
+    commit(other, broker.queue("q"), b"second")
+    if not is_running:
+        broker.start()
+    wait_until(lambda: sorted(bodies(broker.queue("q"))) == [b"first", b"second"])
+    assert second.name == broker.outbox(other.connect).name == "default-2"
+
+
+@pytest.mark.parametrize("isolation", [Sandbox, temporary_databases])
+def test_unnamed_outbox_of_a_test_replaces_those_of_the_application(path, tmp_path, isolation):
+    broker, database = Broker(path), Database(f"sqlite:///{tmp_path / 'test.db'}")
+    for name in ("shop.db", "billing.db"):
+        broker.outbox(Database(f"sqlite:///{tmp_path / 'missing' / name}").connect)
+    with isolation():
+        broker.outbox(database.connect).create_table()
+        commit(database, broker.queue("q"), b"x")
+        relay(broker)
+        assert bodies(broker.queue("q")) == [b"x"]
+        broker.stop()
+
+
+def test_sandbox_keeps_both_unnamed_outboxes(path, tmp_path):
+    broker = Broker(path)
+    with Sandbox() as sandbox:
+        databases = [Database(f"sqlite:///{tmp_path / name}") for name in ("a.db", "b.db")]
+        outboxes = [broker.outbox(each.connect) for each in databases]
+        for outbox, database in zip(outboxes, databases, strict=True):
+            outbox.create_table()
+            commit(database, broker.queue("q", str), outbox.name)
+        assert sandbox.bodies(broker.queue("q", str)) == ["default", "default-2"]
+
+
+def test_sandbox_does_not_need_the_engine_of_an_application_that_it_imports(path, tmp_path):
+    broker, engine = Broker(path), sqlalchemy.create_engine("sqlite://")
+    job = broker.job(lambda: 7, name="quick")
+    with Sandbox():
+        broker.outbox(sqlalchemy.create_engine(f"sqlite:///{tmp_path / 'missing/shop.db'}"))
+        broker.outbox(engine).create_table()
+        with engine.begin() as connection:
+            handle = job.using(transaction=connection).enqueue()
+        assert handle.result() == 7
+        broker.join()
+    engine.dispose()

@@ -57,7 +57,8 @@ def test_table_in_a_later_schema_is_not_hidden(brokers, database, has_owner_tabl
     database.execute("CREATE SCHEMA shop")
     if not has_owner_table:
         database.execute("DROP TABLE embedq_outbox_owner")
-    broker.outbox(with_options(database, search_path="shop,public").connect).create_table()
+    connect = with_options(database, search_path="shop,public").connect
+    broker.outbox(connect, name="default").create_table()
     relay(broker)
     assert (schemas_with_an_outbox(database), bodies(broker.queue("q"))) == (["public"], [b"x"])
 

@@ -204,6 +204,7 @@ def test_queues_work_across_the_ids_that_an_old_dump_skips(server):
         queue = broker.queue("q")
         old = queue.put_many([b"acked", b"old"])[-1]
         queue.get(TIMEOUT_S).ack()
+        queue.group("removed", start="end")
         assert not queue.get_many(1, group="removed")
     year_s = 365 * 86_400
     execute(url, f"UPDATE host SET started=started-{year_s * 1000}")

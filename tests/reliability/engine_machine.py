@@ -225,8 +225,7 @@ class EngineMachine(RuleBasedStateMachine):
             start = "auto"
         self.engine.group(state, group, start)
         if group not in model.groups:
-            at_end = start == "end" or (start == "auto" and bool(model.groups))
-            model.add_group(group, self.engine.store.last_seq if at_end else 0)
+            model.add_group(group, start, self.engine.store.last_seq)
 
     @rule(queue=queues, limit=limit)
     def claim_default(self, queue: str, limit: int) -> None:
@@ -443,7 +442,7 @@ class EngineMachine(RuleBasedStateMachine):
         for name, model in self.model.items():
             queue = self.engine.queue(name)
             assert self.stored(name) == set(model.messages)
-            names = {group.id: group.name for group in queue.groups}
+            names = {0: "", **{group.id: group.name for group in queue.groups}}
             dead = {}
             for row in self.engine.store.dead(queue.id, 0, 10_000):
                 attempts = msgspec.msgpack.decode(row.attempts or b"\x90")

@@ -82,8 +82,13 @@ class Queue:
         seq, until = self.dedup.get(dedup_key, (0, 0))
         return seq if until > now else None
 
-    def add_group(self, name: str, floor: int) -> None:
-        self.groups[name] = Group(name, floor)
+    def add_group(self, name: str, start: str, last_seq: int) -> None:
+        new = Group(name, last_seq if start == "end" else 0)
+        if start == "auto" and self.groups:
+            for seq in self.messages:
+                if all(group.has_settled(seq) for group in self.groups.values()):
+                    new.of(seq).settled_at = 0
+        self.groups[name] = new
 
     # Claiming
 
@@ -257,6 +262,7 @@ class Queue:
             if message.expires is None or message.expires > now:
                 continue
             if not self.groups:
+                self.dead[seq, ""] = ("expired", 0)
                 self.delete_waiting(seq)
                 continue
             for group in self.groups.values():

@@ -152,3 +152,15 @@ def test_claim_refills_a_partly_loaded_tail(host):
     host.open()
     host.engine.put(host.queue, b"behind them")
     assert host.seqs(10) == [4, 1, 2, 3, 8]
+
+
+def test_claim_that_a_suspect_limits_to_one_message_returns(host):
+    host.engine.queue("orders", QueuePolicy(max_crashes=2))
+    host.engine.put_many(host.queue, [b"x"] * 6)
+    host.engine.settle([(lease, RELEASED_TO_TAIL) for lease in host.claim(3)])
+    assert host.seqs() == [4]
+    host.crash()
+    host.open()
+    host.clock.advance(40)
+    host.engine.maintenance.run_once()
+    assert host.seqs(10) == [4]

@@ -210,7 +210,7 @@ def test_repeated_batch_is_rewritten_only_if_it_was_unfinished(spark, path, tmp_
     shutil.rmtree(folder / "_checkpoint/dead/commits")
     if finished:
         with Broker(path) as broker:
-            broker.queue("orders").dead.redrive()
+            broker.queue("orders").dead.redrive(all=True)
     else:
         shutil.rmtree(folder / "dead")
         (folder / "dead/batch=00000000/_temporary").mkdir(parents=True)

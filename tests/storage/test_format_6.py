@@ -57,7 +57,10 @@ def job_id(path):
     job_id = suspend(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         for each in ADDITIONS:
-            connection.execute(f"ALTER TABLE {each.table} DROP COLUMN {each.column_name}")
+            if each.column:
+                connection.execute(f"ALTER TABLE {each.table} DROP COLUMN {each.column_name}")
+            elif each.is_table:
+                connection.execute(f"DROP TABLE {each.table}")
         connection.execute("PRAGMA user_version=5")
     return job_id
 

@@ -223,6 +223,7 @@ def arguments_of(engine):
         "list_jobs.queue": [None, "work"], "job_spans.queue": [None, "work"],
         "queue_by_name.name": ["work", "plain"], "job_rows.name": [None, "Leaf"],
         "finished_in.queue": ["work"], "prefix": ["deleted:messages:"], "offset": [0, 1],
+        "has_unfinished_run.queue": ["work", "plain"],
         "staged.name": [None, "a"], "tally.groups": [groups],
         "last_unsuccessful_wait.state": ["done", "timeout"],
         "accepts_correction.wait": waits, "plan.wait": waits, "has_winner.wait": waits,

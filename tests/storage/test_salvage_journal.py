@@ -66,7 +66,7 @@ def job_id(path, clock):
     with broker:
         handle = order.enqueue()
         broker.join(TIMEOUT_S)
-        broker.queue("order").dead.redrive()
+        broker.queue("order").dead.redrive(all=True)
         broker.join(TIMEOUT_S)
         handle.cancel(cleanup=True)
         broker.join(TIMEOUT_S)

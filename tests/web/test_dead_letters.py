@@ -208,7 +208,7 @@ def test_chained_errors_and_consumer_groups_are_separate(client, orders):
         error.__cause__ = cause
         dead_letter(orders, "body", error)
     assert len(links(client.page("/dead"), "/dead/group")) == 2
-    orders.dead.purge()
+    orders.dead.purge(all=True)
     orders.group("audit", start="end")
     dead_letter(orders, "body")
     fail_next(orders, ValueError("card declined"), "audit")

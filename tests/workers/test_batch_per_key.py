@@ -93,8 +93,10 @@ def test_stuck_handler_uses_an_attempt_of_only_the_first_message(env):
 
     put(env, range(3))
     env.consume(handle, batch=9, batch_per_key=9, timeout=0.5, retry=RetryPolicy(1))
-    env.until(env.drained)
+    env.until(lambda: env.count("stuck_slot"))
+    assert len(env.group.leases) == 3
     finished.set()
+    env.until(env.drained)
     assert [row.body for row in env.dead()] == [b"0"]
 
 

@@ -21,14 +21,18 @@ import shlex, subprocess
 COMMAND = f"trap '' TERM; sleep 100 & echo $$ $! >> {shlex.quote(str(FOLDER / 'out'))}; wait"
 if is_worker():
     shared = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
-    (FOLDER / "shared").write_text(str(shared.pid))
+
+@broker.on_worker_stop
+def report_shared():
+    if is_worker():
+        (FOLDER / f"shared-{shared.poll() is None}").touch()
 
 @broker.queue("jobs", max_attempts=1).consumer(pool="process", timeout=0.5)
 """
 
 
 @pytest.mark.parametrize(
-    ("handler", "worker_survives"),
+    ("handler", "runs_stop_hooks"),
     [
         ("def work(): subprocess.run(COMMAND, shell=True)", True),
         ("async def work(): await (await asyncio.create_subprocess_shell(COMMAND)).wait()", True),
@@ -36,14 +40,15 @@ if is_worker():
     ],
 )
 @needs("a POSIX shell")
-def test_timeout_kills_the_subprocesses_of_the_attempt(tmp_path, handler, worker_survives):
+def test_timeout_kills_the_subprocesses_of_the_attempt(tmp_path, handler, runs_stop_hooks):
     with App(tmp_path, SUBPROCESSES + handler) as app:
         app.put("jobs", 1)
         until(lambda: app.dead_letters("jobs"))
         (pids,) = app.records()
         until(lambda: not any(is_running(int(pid)) for pid in pids), timeout=20)
-        if worker_survives:
-            assert is_running(int((tmp_path / "shared").read_text()))
+        if runs_stop_hooks:  # the subprocess of the import lasts until the worker is replaced
+            until(lambda: list(tmp_path.glob("shared-*")), timeout=20)
+            assert [each.name for each in tmp_path.glob("shared-*")] == ["shared-True"]
 
 
 @needs("/bin/ps")

@@ -211,7 +211,7 @@ def tracker(program: Program) -> set[int]:
 def test_a_program_that_never_stops_its_broker_leaves_no_worker(
     start: Start, tmp_path: Path
 ) -> None:
-    source = SLOW + RUN + "    broker.start()\n    jobs.put('600')\n"
+    source = SLOW + RUN + "    broker.override(grace=0)\n    broker.start()\n    jobs.put('600')\n"
     source += "    while not (FOLDER / 'out').exists(): time.sleep(0.01)\n"
     program = start(source)
     assert program.wait() == 0

@@ -341,7 +341,8 @@ def test_thread_replacement_is_limited(env, monkeypatch):
     manager = env.consume(lambda order: release.wait(60), timeout=0.02)
     env.put(*[b"0"] * 10)
     env.until(lambda: manager.stuck == 3)
-    assert manager.pools[0].ended
+    env.until(lambda: manager.pools[0].ended)
+    assert manager.stuck == 3
     release.set()
 
 

@@ -155,6 +155,16 @@ def test_host_applies_the_timeout_of_a_call(scene, declared):
     assert "timeout of 3 seconds" in str(wait_until(lambda: parse.status().error))
 
 
+@pytest.mark.parametrize("storage", ["sqlite"], indirect=True)
+def test_host_leaves_a_call_its_keys(scene):
+    scene.start_idle(timeout=0.5)
+    first, second = (scene.parse.using(ordering_key="k").enqueue() for _ in range(2))
+    wait_until(lambda: first.status().warnings)
+    assert (first.status().state, second.status().state) == ("running", "queued")
+    scene.resume()
+    wait_until(lambda: first.status().state == "retrying")
+
+
 def test_call_that_hangs_at_the_start_of_its_worker_is_ended_by_its_policy(scene):
     broker = scene.broker
     parse = scene.parse.enqueue()

@@ -52,7 +52,7 @@ def test_cancel_reaches_descendants_below_ended_jobs(app, box, ending, root_does
     handle = root.enqueue(True)
     box.advance("1m")
     if ending == "purged":
-        app.queue("middle").dead.purge()
+        app.queue("middle").dead.purge(all=True)
     for _ in range(3):
         box.advance("1h")
     assert handle.status().waiting_for.name == "never"

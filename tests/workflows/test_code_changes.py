@@ -35,6 +35,7 @@ SHAPES = {
     "pool": "from concurrent.futures import ThreadPoolExecutor as Pool\ndef pay():\n"
     ' with Pool() as pool: pool.submit(current_job().step, "charge", do, "charge").result()\n'
     "def job(): pay(); wait_for('go')",
+    "table": f"ways = dict(card=lambda: {CHARGE})\ndef job(): ways['card'](); wait_for('go')",
     "default": 'def pay(name="charge", do=do): step(name, do, "charge")\n'
     "def job(): pay(); wait_for('go')",
 }
@@ -54,6 +55,18 @@ def resume(box, code, old, new, **names):
     handle.signal("go")
     box.run_until_idle()
     return handle
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_data_that_selects_another_lambda_is_no_change(box, code, monkeypatch, is_frozen):
+    if is_frozen:  # `gc.freeze()` hides objects, and cannot be undone for only some of them
+        monkeypatch.setattr("gc.get_referrers", lambda *_: [])
+    source = (
+        "ways = [lambda: step('card', do, 'card'), lambda: step('cash', do, 'cash')]\n"
+        "def job(): ways[runs() - 1](); wait_for('go')"
+    )
+    resume(box, code, source, source, runs=Service()).result()
+    assert code.effects == ["card", "cash"]
 
 
 @pytest.mark.parametrize("remedy", ["restore", "accept"])

@@ -2,7 +2,10 @@
 
 import asyncio
 import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -22,8 +25,10 @@ from embedq import (
     step,
     wait_for,
 )
+from embedq.jobs import workflow
 from embedq.storage import schema
 from embedq.testing import Sandbox
+from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 from tests.workflows.journals import rows
 
@@ -175,6 +180,128 @@ def test_finally_blocks_of_an_async_job_run_before_it_continues(app, box, is_con
     assert log == [0, 1, 2]
 
 
+def test_finally_block_on_the_event_loop_of_a_plain_job_runs_before_it_continues(app, box):
+    log = []
+
+    async def work(round_):
+        try:
+            if round_ < 2:
+                await acontinue_as(job.call(round_ + 1))
+        finally:
+            await astep("unlock", log.append, round_)
+
+    @app.job
+    def job(round_: int) -> None:
+        asyncio.run(work(round_))
+
+    job.enqueue(0).result()
+    assert log == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("is_thread", "place"),
+    [*product([False, True], ["task", "job", "nowhere"]), (False, "shield")],
+)
+def test_continuation_in_another_task_never_skips_a_finally_block(app, box, place, is_thread):
+    log = []
+
+    async def unlock(here, wrap=lambda awaitable: awaitable):
+        if place == here:
+            await wrap(astep("unlock", log.append, "unlock"))
+
+    async def in_task():
+        try:
+            await acontinue_as(job.call(is_first=False))
+        except BaseException:
+            await astep("refund", log.append, "refund")
+            raise
+        finally:
+            await unlock("task")
+
+    def in_thread():
+        try:
+            continue_as(job.call(is_first=False))
+        finally:
+            if place == "task":
+                step("unlock", log.append, "unlock")
+
+    @app.job
+    async def job(*, is_first: bool) -> None:
+        if is_first:
+            try:
+                await asyncio.gather(asyncio.to_thread(in_thread) if is_thread else in_task())
+            finally:
+                await unlock("job")
+                await unlock("shield", asyncio.shield)
+
+    handle = job.enqueue(is_first=True)
+    if place == "nowhere":
+        handle.result()
+    else:
+        with pytest.raises(JobFailed, match="call it in the job's own task"):
+            handle.result()
+    assert log == []
+
+
+@pytest.mark.parametrize("block", ["finally", "with"])
+def test_earlier_tasks_keep_their_steps_while_a_job_continues(app, box, block):
+    log = []
+
+    @app.job
+    async def job(round_: int) -> None:
+        leaving = asyncio.Event()
+
+        async def background():
+            await astep("first", log.append, round_)
+            await leaving.wait()
+            await astep("second", log.append, round_)
+
+        async def leave():
+            leaving.set()
+            await task
+
+        task = asyncio.create_task(background())
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(leave)
+            try:
+                if round_ < 2:
+                    await acontinue_as(job.call(round_ + 1))
+            finally:
+                if block == "finally":
+                    await leave()
+
+    job.enqueue(0).result()
+    assert log == [0, 0, 1, 1, 2, 2]
+
+
+def test_thread_inside_a_step_keeps_its_later_steps_while_a_job_continues(app, box, monkeypatch):
+    log, is_in_step, is_continuing = [], threading.Event(), threading.Event()
+    has_tried = threading.Event()
+
+    def finish_steps(_running):
+        is_continuing.set()
+        has_tried.wait(TIMEOUT_S)
+
+    def work(context):
+        try:
+            context.step("first", lambda: is_in_step.set() or is_continuing.wait(TIMEOUT_S))
+            context.step("second", log.append, "second")
+        finally:
+            has_tried.set()
+
+    @app.job
+    def job(*, is_first: bool) -> None:
+        if is_first:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(work, current_job())
+                is_in_step.wait(TIMEOUT_S)
+                continue_as(job.call(is_first=False))
+
+    monkeypatch.setattr(workflow, "finish_steps", finish_steps)
+    job.enqueue(is_first=True).result()
+    assert log == ["second"]
+
+
 def catching(log, then):
     try:
         then()
@@ -246,3 +373,88 @@ def test_step_in_an_exit_method_is_refused_after_continue_as(app, box):
     with pytest.raises(JobFailed, match="call continue_as after the with block"):
         continuing_job(app, in_exit_method, log := []).result()
     assert log == []
+
+
+async def in_helper(log, name):
+    await asyncio.sleep(0)
+    await astep(name, log.append, name)
+
+
+each_start = pytest.mark.parametrize(
+    "start",
+    [
+        lambda log, name: astep(name, log.append, name),
+        lambda log, name: asyncio.shield(astep(name, log.append, name)),
+        lambda log, name: asyncio.shield(in_helper(log, name)),
+        lambda log, name: asyncio.to_thread(step, name, log.append, name),
+    ],
+    ids=["direct", "shield", "helper", "thread"],
+)
+
+
+async def continue_in(place, call):
+    if place == "thread":
+        await asyncio.to_thread(continue_as, call)
+    elif place == "task":
+        await asyncio.gather(acontinue_as(call))
+    elif place == "blocking":
+        continue_as(call)
+    else:
+        await acontinue_as(call)
+
+
+@each_start
+@pytest.mark.parametrize("place", ["thread", "task", "blocking"])
+@pytest.mark.parametrize("block", ["except", "finally"])
+def test_block_includes_the_tasks_and_threads_that_it_starts(app, box, start, place, block):
+    log = []
+
+    @app.job
+    async def job(*, is_first: bool) -> None:
+        if is_first:
+            try:
+                await continue_in(place, job.call(is_first=False))
+            except BaseException:
+                if block == "except":
+                    await start(log, "refund")
+                raise
+            finally:
+                if block == "finally":
+                    await start(log, "unlock")
+
+    refusal = pytest.raises(JobFailed, match="call it in the job's own task")
+    with refusal if block == "finally" else contextlib.nullcontext():
+        job.enqueue(is_first=True).result()
+    assert log == []
+
+
+@each_start
+@pytest.mark.parametrize("is_async", [False, True])
+def test_task_that_a_group_cancels_for_a_continuation_does_not_compensate(
+    app, box, start, is_async
+):
+    log = []
+
+    async def hold(is_holding):
+        try:
+            is_holding.set()
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await start(log, "refund")
+            raise
+        finally:
+            await start(log, "unlock")
+
+    async def work(*, is_first: bool) -> None:
+        if is_first:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(hold(is_holding := asyncio.Event()))
+                await is_holding.wait()
+                await acontinue_as(job.call(is_first=False))
+
+    def plain(*, is_first: bool) -> None:
+        asyncio.run(work(is_first=is_first))
+
+    job = app.job(work if is_async else plain, name="job")
+    job.enqueue(is_first=True).result()
+    assert log == ["unlock"]

@@ -136,7 +136,7 @@ def reject():
 def test_failure_of_a_child_survives_the_deletion_of_its_dead_letter(app, box, function, reason):
     family = Family(app, function)
     box.run_until(lambda: family.child.status().finished)
-    app.queue("child").dead.purge()
+    app.queue("child").dead.purge(all=True)
     family.parent.result(0)
     assert family.seen[0].details["reason"] == reason
 
@@ -284,7 +284,7 @@ def test_redrive_repeats_only_what_failed(app, box, queues):
         if name == "run":
             box.advance("2d")  # the results expire
         else:
-            assert len(app.queue(name).dead.redrive()) == 1
+            assert len(app.queue(name).dead.redrive(all=True)) == 1
     assert tree.root.result() == [[0, 1], [2, 3]]
     assert tree.runs == [3]
     assert [len(app.queue(name).dead) for name in ("root", "branches", "leaves")] == [0, 0, 0]
@@ -292,12 +292,12 @@ def test_redrive_repeats_only_what_failed(app, box, queues):
 
 def test_redrive_can_fail_again_and_replaces_a_deleted_child(app, box):
     tree = Tree(app)
-    app.queue("root").dead.redrive()
+    app.queue("root").dead.redrive(all=True)
     with pytest.raises(JobFailed):
         tree.root.result()
-    app.queue("leaves").dead.purge()
+    app.queue("leaves").dead.purge(all=True)
     tree.broken.clear()
-    app.queue("root").dead.redrive()
+    app.queue("root").dead.redrive(all=True)
     assert tree.root.result() == [[0, 1], [2, 3]]
     assert tree.runs == [3, ("step", 3), 3]
 
@@ -309,7 +309,7 @@ def test_child_that_is_redriven_during_the_gather_counts_again(app, box):
     handle = app.job(lambda: gather("all", [flaky.call(), slow.call()]), name="parent").enqueue()
     box.run_until_idle()
     assert handle.status().children.failed == 1
-    app.queue("flaky").dead.redrive()
+    app.queue("flaky").dead.redrive(all=True)
     assert handle.status().children.unfinished == 2
     assert handle.result() == [1.0, None]
 
@@ -326,7 +326,7 @@ def test_failure_that_the_parent_has_handled_is_not_changed_by_a_redrive(app, bo
 
     handle = parent.enqueue()
     box.run_until_idle()
-    app.queue("flaky").dead.redrive()
+    app.queue("flaky").dead.redrive(all=True)
     assert handle.result() == "JobFailed"
 
 
@@ -363,7 +363,7 @@ def test_job_cannot_catch_that_a_received_signal_no_longer_has_its_type(
     assert (handle.status().state, log) == ("failed", ["charge"])
     assert handle.status().error.type.endswith("InvalidPayload")
     types.append(int)
-    app.queue("job").dead.redrive()
+    app.queue("job").dead.redrive(all=True)
     assert (handle.result(), log) == (None, ["charge"])
 
 
@@ -388,7 +388,7 @@ def test_failed_job_accepts_a_signal_for_its_redrive(app, box, first):
     box.advance("1h")
     assert handle.status().error.type.endswith("InvalidPayload" if first else "TimeoutError")
     assert handle.signal("n", 5)
-    app.queue("job").dead.redrive()
+    app.queue("job").dead.redrive(all=True)
     assert handle.result() == 5
 
 
@@ -407,7 +407,7 @@ def test_redrive_restarts_only_the_timeout_that_failed_the_job(app, box):
     for error in ("TimeoutError", "ZeroDivisionError"):
         with pytest.raises(JobFailed, match=error):
             handle.result()
-        app.queue("job").dead.redrive()
+        app.queue("job").dead.redrive(all=True)
     assert (handle.result(0), len(box.calls(child))) == (1, 1)
 
 
@@ -430,7 +430,7 @@ def test_redrive_repeats_a_gather_whose_error_was_raised_after_another_wait(app,
         with pytest.raises(JobFailed):
             handle.result()
         if child_first and results == [1]:
-            app.queue("flaky").dead.redrive()
+            app.queue("flaky").dead.redrive(all=True)
             box.advance("2d")  # the child's result expires
         app.queue("flaky").pause()
         app.jobs.redrive([handle.id])

@@ -66,7 +66,7 @@ def test_redrive_of_queues_keeps_a_handled_failure(app, box, options):
     job = order_job(app, lambda: gather("work", [child.call()]), "failed", **options)
     handle = failed(box, job.enqueue())
     for name in ("flaky", "orders"):
-        app.queue(name).dead.redrive()
+        app.queue(name).dead.redrive(all=True)
     assert handle.result() == "refunded"
 
 

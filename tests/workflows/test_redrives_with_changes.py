@@ -49,6 +49,31 @@ def test_fix_continues_the_failed_items_of_a_fan_out(app, box, code, shape, is_r
     assert code.effects == [1, 2, 0]
 
 
+@pytest.mark.parametrize("call", ["await work()", "await asyncio.gather(work())"])
+def test_step_that_moves_behind_the_failed_one_cannot_be_renamed(app, box, code, call):
+    source = f"async def work(): %s; %s\nasync def job(): {call}"
+    charge, reserve = 'await astep("charge", do, "charge")', 'await astep("reserve", flaky)'
+    handle = failed(box, code.deploy(source % (charge, reserve), flaky=Service(1)).enqueue())
+    code.deploy(source % (reserve, charge.replace("charge", "pay", 1)), flaky=Service())
+    assert (redrive(app, box, handle).state, code.effects) == ("failed", ["charge"])
+
+
+def test_worker_that_resumes_an_item_cannot_rename_the_steps_of_the_next(app, box, code):
+    source = """
+        async def job():
+            items = iter(range(3))
+            async def work():
+                for n in items:
+                    await astep(f"load-{n}", flaky if n == 0 else int)
+                    await astep(f"send-{n}", do, n)
+            errors = await asyncio.gather(*(work() for _ in range(2)), return_exceptions=True)
+            for error in filter(None, errors): raise error
+    """
+    handle = failed(box, code.deploy(source, flaky=Service(1)).enqueue())
+    code.deploy(source.replace("send-", "post-").replace("(2)", "(1)"), flaky=Service())
+    assert (redrive(app, box, handle).state, code.effects) == ("failed", [1, 2, 0])
+
+
 FALLBACK = """
     def job():
         version = "bug"

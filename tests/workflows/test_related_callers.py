@@ -4,11 +4,13 @@ import asyncio
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import ExitStack, nullcontext, suppress
+from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 
-from embedq import astep, current_job, step
+from embedq import JobFailed, astep, current_job, step
 from tests.processes import TIMEOUT_S
 from tests.workflows.conftest import Service
 
@@ -71,7 +73,27 @@ def running_thread(job, _, upload):
     return outcomes[0]
 
 
-@pytest.mark.parametrize("shape", [unread_future, earlier_calls, running_thread])
+def connection_pool(job, pool, upload):
+    (connections := SimpleQueue()).put("connection")
+    failed = threading.Event()
+
+    def use(name, function):
+        connection = connections.get()
+        try:
+            return job.step(name, function)
+        finally:
+            connections.put(connection)
+            failed.set()
+
+    other = pool.submit(lambda: failed.wait(TIMEOUT_S) and use("index", int))
+    future = pool.submit(use, "upload", upload)
+    other.result()
+    if future.exception():
+        raise RuntimeError("an upload has failed")
+    return future.result()
+
+
+@pytest.mark.parametrize("shape", [unread_future, earlier_calls, running_thread, connection_pool])
 def test_steps_of_unrelated_threads_leave_a_failure_open(app, box, shape):
     upload = Service(1)
 
@@ -110,8 +132,43 @@ def two_event_loops(_job, _pool, card, invoice):
         asyncio.run(fallback())
 
 
+def living_thread(job, pool, card, invoice, *, has_reader=False):
+    results, stop = SimpleQueue(), threading.Event()
+
+    def write():
+        try:
+            results.put(job.step("card", card))
+        except ConnectionError:
+            results.put(False)
+            stop.wait(TIMEOUT_S)
+
+    def read():
+        if not results.get(timeout=TIMEOUT_S):
+            job.step("invoice", invoice)
+
+    reader = pool.submit(read).result if has_reader else read
+    (thread := threading.Thread(target=write)).start()
+    try:
+        reader()
+    finally:
+        stop.set()
+        thread.join()
+
+
+def queue_between_threads(*args):
+    living_thread(*args, has_reader=True)
+
+
 @pytest.mark.parametrize(
-    "pay", [result_then_call, late_exception_then_call, joined_thread, two_event_loops]
+    "pay",
+    [
+        result_then_call,
+        late_exception_then_call,
+        joined_thread,
+        two_event_loops,
+        living_thread,
+        queue_between_threads,
+    ],
 )
 def test_fallback_after_the_outcome_of_a_thread_makes_a_failure_final(app, box, pay):
     card, invoice = Service(1), Service(1, OSError)
@@ -148,6 +205,121 @@ def test_fallback_after_a_task_that_ended_early_makes_a_failure_final(
 
     job.enqueue().result()
     assert (card.calls, invoice.calls) == (1, 2)
+
+
+@pytest.mark.parametrize("own_part", ["reader", "writer", "neither"])
+@pytest.mark.parametrize("is_writer_alive", [False, True])
+def test_fallback_after_an_outcome_in_a_queue_makes_a_failure_final(
+    app, box, own_part, is_writer_alive
+):
+    card, invoice = Service(1), Service(1, OSError)
+
+    async def write(shop):
+        await shop.results.put(await asucceeds(card))
+        if is_writer_alive:
+            await shop.stop.wait()
+
+    async def read(shop):
+        try:
+            if not await shop.results.get():
+                await astep("invoice", invoice)
+        finally:
+            shop.stop.set()
+
+    @app.job
+    async def job():
+        shop = SimpleNamespace(results=asyncio.Queue(), stop=asyncio.Event())
+        parts = {"reader": read(shop), "writer": write(shop)}
+        own = parts.pop(own_part, None)
+        others = asyncio.gather(*parts.values())
+        if own is not None:
+            await own
+        await others
+
+    job.enqueue().result()
+    assert (card.calls, invoice.calls) == (1, 2)
+
+
+def test_writer_that_ends_with_its_error_has_not_handed_it_over(app, box, short_waits):
+    fetch = Service(1)
+
+    @app.job
+    async def job():
+        items = asyncio.Queue()
+
+        async def produce():
+            try:
+                items.put_nowait(await astep("fetch", fetch))
+            finally:
+                items.put_nowait(None)
+
+        async def store():
+            while await items.get():
+                pass
+            await astep("flush", int)
+
+        if (await asyncio.gather(produce(), store(), return_exceptions=True))[0]:
+            raise RuntimeError("the import has failed")
+
+    job.enqueue().result()
+    assert fetch.calls == 2
+
+
+@pytest.mark.parametrize("has_refund", [False, True])
+def test_error_from_a_queue_is_reopened_only_without_a_later_step(app, box, has_refund):
+    card, ship = Service(1), Service(1, OSError)
+
+    @app.job
+    def job():
+        context, done, stop = current_job(), SimpleQueue(), threading.Event()
+
+        def work(name, function):
+            try:
+                context.step(name, function)
+                done.put(None)
+            except OSError as error:
+                done.put(error)
+            stop.wait(TIMEOUT_S)
+
+        with ThreadPoolExecutor(2) as pool, ExitStack() as stack:
+            stack.callback(stop.set)
+            pool.submit(work, "card", card)
+            if done.get(timeout=TIMEOUT_S):
+                step("invoice", int)
+            pool.submit(work, "ship", ship)
+            if error := done.get(timeout=TIMEOUT_S):
+                if has_refund:
+                    step("refund", int)
+                raise error
+
+    with pytest.raises(JobFailed, match="is final") if has_refund else nullcontext():
+        job.enqueue().result()
+    assert (card.calls, ship.calls) == (1, 1 if has_refund else 2)
+
+
+def test_worker_that_shares_a_queue_leaves_a_propagating_failure_open(app, box, short_waits):
+    upload = Service(1)
+
+    @app.job
+    async def job():
+        results, failed, indexed = asyncio.Queue(), asyncio.Event(), asyncio.Event()
+
+        async def write():
+            try:
+                results.put_nowait(await astep("upload", upload))
+            finally:
+                failed.set()
+                await indexed.wait()
+
+        async def read():
+            await failed.wait()
+            await astep("index", int)
+            indexed.set()
+            return await results.get()
+
+        return (await asyncio.gather(write(), read()))[1]
+
+    assert job.enqueue().result() == 2
 
 
 @pytest.mark.parametrize("is_in_task", [False, True])

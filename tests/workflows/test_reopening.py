@@ -261,7 +261,7 @@ def test_redrive_of_a_queue_moves_a_child_before_its_parent(app, box):
         raise Reject("the work has failed")
 
     handle = failed(box, parent.enqueue())
-    assert len(app.queue("shared").dead.redrive()) == 2
+    assert len(app.queue("shared").dead.redrive(all=True)) == 2
     assert handle.result() == [2]
 
 

@@ -282,7 +282,10 @@ def test_final_failure_in_a_task_group_ends_the_job(app, box, failure):
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
 @pytest.mark.parametrize("then", ["retry", "redrive"])
-def test_step_that_finishes_after_its_attempt_has_failed_is_stored(app, then, is_interrupted):
+def test_step_that_finishes_after_its_attempt_has_failed_is_stored(
+    app, monkeypatch, then, is_interrupted
+):
+    monkeypatch.setattr("embedq.jobs.workflows.concurrency.CONCURRENT_STEPS_S", 0.01)
     upload, charge, tasks = Service(), Service(1), []
     started, may_finish = threading.Event(), threading.Event()
 

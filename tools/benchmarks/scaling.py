@@ -100,7 +100,7 @@ def redrive_ms(letters: int, run: Run) -> float:
         for _ in range(run.count(letters)):
             queue.put(BODY)
             queue.get(timeout=TIMEOUT_S).reject("benchmark")
-        return _elapsed_ms(queue.dead.redrive)
+        return _elapsed_ms(partial(queue.dead.redrive, all=True))
 
 
 def clients_ms(clients: int, run: Run) -> float:

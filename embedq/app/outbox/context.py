@@ -6,6 +6,7 @@ import os
 from pathlib import PurePath
 
 from embedq.app.backend import BackendHolder
+from embedq.app.runtime import django_test_directory
 from embedq.app.settings import TEST_DIRECTORY
 from embedq.clock import SystemClock
 
@@ -23,6 +24,7 @@ class Context:
 
         A test therefore neither takes the rows of a real broker nor leaves rows for it to run.
         """
+        django_test_directory()
         if directory := os.environ.get(TEST_DIRECTORY):
             return PurePath(directory).name
         return self._memory_scope if self.holder.location.is_memory else ""

@@ -64,10 +64,12 @@ class Lookup(Generic[T]):
         """Async variant of `wait`. It occupies no thread of the event loop's executor."""
         import asyncio  # noqa: PLC0415  # lazy import
 
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
+
         while self._is_pending():
             await asyncio.sleep(_POLL_S)
             may_end = self._outcome is None and self._is_needed
-            if may_end and not await asyncio.to_thread(may_end):
+            if may_end and not await to_thread_or_here(may_end):
                 return None
         return self._result()
 

@@ -19,7 +19,6 @@ from embedq.errors import EmbedqError, InvalidOption, OutboxError, UsageError, i
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.outbox import OutboxStatus
-from embedq.workers import django_databases
 
 T = TypeVar("T")
 _REMEMBER_MAX_S: Final = 365 * 86_400
@@ -128,19 +127,9 @@ class Outbox:
             raise OutboxError(
                 f"cannot use the database of outbox {self.name!r}: "
                 f"{type(error).__name__}: {detail}",
-                hint=self._hint(error),
+                hint=CREATE_HINT if is_missing_table(error) else None,
                 outbox=self.name,
             ) from error
-
-    def _hint(self, error: Exception) -> str | None:
-        if is_missing_table(error):
-            return CREATE_HINT
-        if django_databases.of_current_test() and not self._context.scope:
-            return (
-                'in a Django test, set TEST_RUNNER = "embedq.contrib.django.test.DiscoverRunner", '
-                "or use the embedq_sandbox fixture"
-            )
-        return None
 
     def transfer(self, work: Callable[[Transfer], object]) -> None:
         """Call `work` with a transfer on a new connection. For internal use."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import chain, count
 from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar, cast
 
@@ -17,7 +17,7 @@ from embedq.app.outbox.lookups import Lookup
 from embedq.app.outbox.outbox import Outbox
 from embedq.app.outbox.relay import Relays
 from embedq.app.outbox.rows import NewRow, decode_message, new_rows
-from embedq.app.outbox.sources import database_name
+from embedq.app.outbox.sources import database_name, engine_of, is_same_database
 from embedq.app.outbox.table import Table
 from embedq.app.outbox.transfer import Transfer, check_owner
 from embedq.broker.backend import Backend
@@ -27,6 +27,7 @@ from embedq.errors import JobNotFound, OutboxNotAttached
 from embedq.message import Draft, Receipt
 from embedq.policy import Duration
 from embedq.storage.read.jobs import JobRecord
+from embedq.support.executors import to_thread_or_here
 from embedq.support.fork import on_fork
 from embedq.workers.services import ServiceFactory
 
@@ -47,6 +48,13 @@ class CurrentTransaction(Protocol):
         """Async variant of `get`."""
 
 
+def _name_for(database: object, declared: Mapping[str, Outbox]) -> str:
+    """Return the first default name that no other database has."""
+    names = chain(["default"], (f"default-{number}" for number in count(2)))
+    taken = {x.name for x in declared.values() if not is_same_database(x.database, database)}
+    return next(name for name in names if name not in taken)
+
+
 class Outboxes(ServiceFactory):
     """The declared outboxes. It also creates the service that runs their relays."""
 
@@ -54,25 +62,37 @@ class Outboxes(ServiceFactory):
         self.holder = holder
         self.current: CurrentTransaction | None = None
         self._outboxes: dict[str, Outbox] = {}
+        #: The scope in which each outbox without a `name` was declared, by its default name.
+        self._unnamed: dict[str, str] = {}
         #: The relays of the current or last run.
         self._relays: Relays | None = None
         self._context = Context(holder)
         self._written_scope: str | None = None
+        #: The SQLAlchemy engines that have written rows in that sandbox. None is any other driver.
+        self._written_engines: set[object] = set()
         #: The names of the databases that transactions have used.
         self._checked: set[str | None] = {None}
         on_fork(self)
 
-    def add(self, database: object, name: str, remember: Duration) -> Outbox:
+    def add(self, database: object, name: str | None, remember: Duration) -> Outbox:
         """Declare an outbox. The caller holds the broker's lock. See `Broker.outbox`."""
-        outbox = Outbox(self._context, database, name, remember)
-        previous = self._outboxes.get(name)
-        if previous is not None and previous.database is not database and not self._context.scope:
+        kept, scope = dict(self._outboxes), self._context.scope
+        for earlier, earlier_scope in self._unnamed.items() if name is None else ():
+            if earlier_scope != scope:
+                del kept[earlier]  # the database of a test replaces those of the application
+        key = _name_for(database, kept) if name is None else name
+        outbox = Outbox(self._context, database, key, remember)
+        is_replaced = key in kept and not is_same_database(kept[key].database, database)
+        if is_replaced and not scope:
             _log.warning(
                 "outbox %r was declared again, which replaces the earlier declaration; "
                 "to use several databases, give each outbox its own name=",
-                name,
+                key,
             )
-        self._outboxes = {**self._outboxes, name: outbox}
+        self._outboxes = {**kept, key: outbox}
+        self._unnamed = {n: x for n, x in self._unnamed.items() if n in kept and n != key}
+        if name is None:
+            self._unnamed[key] = scope
         if self._relays is not None:
             self._relays.start()
         return outbox
@@ -94,8 +114,16 @@ class Outboxes(ServiceFactory):
 
     def relay_now(self) -> None:
         """Relay the committed rows on this thread, except those of full queues."""
-        for outbox in self._outboxes.values():
+        for outbox in self._with_rows():
             outbox.transfer(Transfer.move_all)
+
+    def _with_rows(self) -> list[Outbox]:
+        """Return the outboxes that can have rows, so that a sandbox needs no other database."""
+        outboxes, written = list(self._outboxes.values()), set(self._written_engines)
+        if not written or None in written or self._written_scope != self._context.scope:
+            return outboxes
+        used = [each for each in outboxes if engine_of(each.database) in written]
+        return used if written == {engine_of(each.database) for each in used} else outboxes
 
     def relay_in_sandbox(self) -> None:
         """Like `relay_now`, but only if this broker has written rows in the current test."""
@@ -108,17 +136,18 @@ class Outboxes(ServiceFactory):
         """Insert messages in the caller's transaction. Return their receipts, queue by queue."""
         with self._rows(drafts, is_job=is_job) as (rows, receipts):
             if rows:
-                transactions.insert(transaction, rows)
-                self._inserted(transaction)
+                self._inserted(transactions.insert(transaction, rows, self._databases()))
         return receipts
 
     async def ainsert(self, transaction: object, drafts: Drafts, *, is_job: bool) -> list[Receipt]:
         """Async variant of `insert`."""
         with self._rows(drafts, is_job=is_job) as (rows, receipts):
             if rows:
-                await transactions.ainsert(transaction, rows)
-                self._inserted(transaction)
+                self._inserted(await transactions.ainsert(transaction, rows, self._databases()))
         return receipts
+
+    def _databases(self) -> list[object]:
+        return [outbox.database for outbox in self._outboxes.values()]
 
     def _inserted(self, transaction: object) -> None:
         """Notify the relays, record a test's transaction, and warn once if there is no relay."""
@@ -127,18 +156,20 @@ class Outboxes(ServiceFactory):
         if self._written_scope:
             for outbox in self._outboxes.values():
                 outbox.source.record_test_transaction(transaction)
+        if self._context.in_sandbox:
+            self._written_engines |= {engine_of(transaction)}
         runtime = self.holder.runtime
         if runtime.is_eager and getattr(transaction, "in_atomic_block", False):
             cast("Any", transaction).on_commit(runtime.run_due_jobs)  # a connection of Django
         if (name := database_name(transaction)) in self._checked:
             return
         self._checked.add(name)
-        declared = [database_name(outbox.database) for outbox in self._outboxes.values()]
+        declared = list(map(database_name, self._databases()))
         if name not in declared and None not in declared:
             _log.warning(
                 "a message was inserted in database %r, but no outbox is declared for that "
                 "database, so this process will not relay it; use a session of %s, or "
-                "declare another outbox with broker.outbox(engine, name=...)",
+                "declare another outbox with broker.outbox(engine)",
                 name,
                 " or ".join(map(repr, declared)),
             )
@@ -157,7 +188,8 @@ class Outboxes(ServiceFactory):
         rows: list[NewRow] = []
         receipts: list[Receipt] = []
         scope, now, limits = self._context.scope, self.now_ms(), self.holder.limits
-        self._written_scope = scope
+        if scope != self._written_scope:
+            self._written_scope, self._written_engines = scope, set()
         with ExitStack() as stack:
             for queue, messages in drafts.items():
                 size = max([len(message.body) for message in messages], default=0)
@@ -185,7 +217,7 @@ class Outboxes(ServiceFactory):
     ) -> T | None:
         """Async variant of `call`."""
         if self._shares_connection():
-            return await asyncio.to_thread(query)
+            return await to_thread_or_here(query)
         return await Lookup(self, query, deadline, is_needed).await_result()
 
     def _shares_connection(self) -> bool:
@@ -204,12 +236,12 @@ class Outboxes(ServiceFactory):
                 check_owner(table.owner(), backend.ids, backend.path)
             return found
 
-        return {name for each in self._outboxes.values() for name in each.connect(queues) or ()}
+        return {name for each in self._with_rows() for name in each.connect(queues) or ()}
 
     def pending_job(self, key: str) -> JobRecord | None:
         """Describe a call whose row is committed. The record's seq is 0."""
         self._relay_test_case()
-        for outbox in self._outboxes.values():
+        for outbox in self._with_rows():
             if (found := outbox.connect(lambda table: table.find(key))) is None:
                 continue
             queue, enqueued, stored = found
@@ -252,12 +284,12 @@ class Outboxes(ServiceFactory):
 
     def relay_job(self, key: str) -> None:
         """Relay a committed call and the earlier rows of its queue now, or raise QueueFull."""
-        for outbox in self._outboxes.values():
+        for outbox in self._with_rows():
             outbox.transfer(lambda transfer: transfer.move_through(key))
         self._check_receiver(key)
 
     def cancel(self, key: str) -> None:
         """Cancel a call, unless it has been relayed."""
-        for outbox in self._outboxes.values():
+        for outbox in self._with_rows():
             outbox.transfer(lambda transfer: transfer.cancel(key))
         self._check_receiver(key)

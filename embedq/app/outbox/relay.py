@@ -153,8 +153,10 @@ class Relays:
         self._stopped = False
 
     def start(self) -> None:
-        """Start the relays that are missing, and replace those of redeclared outboxes."""
+        """Start the relays that are missing, and stop those of replaced outboxes."""
         with self._holder.lock:
+            for name in self._relays.keys() - {outbox.name for outbox in self._outboxes()}:
+                self._relays.pop(name).thread.stop()
             for outbox in self._outboxes():
                 previous = self._relays.get(outbox.name)
                 if previous is not None and previous.outbox is outbox:

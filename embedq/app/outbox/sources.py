@@ -288,6 +288,24 @@ def database_name(value: Any) -> str | None:
     return PurePath(url.database).name
 
 
+def engine_of(value: Any) -> object:
+    """Return the synchronous engine of a SQLAlchemy engine or connection, and otherwise None."""
+    if is_instance(value, "sqlalchemy.ext.asyncio", "AsyncEngine"):
+        return value.sync_engine
+    return (
+        value.engine if is_instance(value, "sqlalchemy.engine", "Engine", "Connection") else None
+    )
+
+
+def is_same_database(first: object, second: object) -> bool:
+    """Return whether two arguments of `Broker.outbox` certainly refer to the same tables.
+
+    Equal URLs are not enough, because the options of an engine can select another schema.
+    """
+    alias = django_alias(first)
+    return first == second if alias is None else alias == django_alias(second)
+
+
 def source_of(database: Any) -> Source:
     """Return the source for the argument of `Broker.outbox`, or raise InvalidOption."""
     if is_instance(database, "sqlalchemy.engine", "Engine"):

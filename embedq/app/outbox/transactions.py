@@ -10,6 +10,7 @@ from typing import Any, Final
 from embedq.app.outbox.connections import unprepared
 from embedq.app.outbox.drivers import CREATE_HINT, django_alias, is_instance, is_missing_table
 from embedq.app.outbox.rows import NewRow
+from embedq.app.outbox.sessions import connection_of
 from embedq.errors import InvalidOption, invalid_value, short_repr
 
 _COLUMNS: Final = tuple(NewRow.__annotations__)
@@ -19,36 +20,40 @@ _PYFORMAT: Final = f"{_INSERT} ({','.join(f'%({name})s' for name in _COLUMNS)})"
 _SQLALCHEMY_ASYNC: Final = "sqlalchemy.ext.asyncio"
 
 
-def insert(transaction: Any, rows: Sequence[NewRow]) -> None:
-    """Insert rows in a synchronous transaction. Errors of the driver propagate."""
+def insert(transaction: Any, rows: Sequence[NewRow], databases: Sequence[object]) -> object:
+    """Insert rows in a synchronous transaction, and return the connection that was used.
+
+    `databases` are those of the declared outboxes. Errors of the driver propagate.
+    """
+    if is_instance(transaction, "sqlalchemy.orm", "Session", "scoped_session"):
+        # Session.execute() would also flush the caller's pending objects.
+        transaction = connection_of(transaction, databases)
     with _hint_for_missing_table():
         if is_instance(transaction, "sqlite3", "Connection"):
             transaction.executemany(_NAMED, rows).close()
         elif is_instance(transaction, "psycopg", "Connection") or django_alias(transaction):
-            with closing(transaction.cursor()) as cursor, unprepared(cursor.connection):
+            with closing(_cursor(transaction)) as cursor, unprepared(cursor.connection):
                 if len(rows) == 1:
                     cursor.execute(_PYFORMAT, rows[0])
                 else:
                     cursor.executemany(_PYFORMAT, rows)
-        elif is_instance(transaction, "sqlalchemy.orm", "Session", "scoped_session"):
-            # Session.execute() would also flush the caller's pending objects.
-            insert(transaction.connection(), rows)
         elif is_instance(transaction, "sqlalchemy.engine", "Connection"):
             with unprepared(transaction.connection.driver_connection):
                 transaction.execute(_sqlalchemy_insert(), rows)
         else:
             raise _invalid_transaction(transaction)
+    return transaction
 
 
-async def ainsert(transaction: Any, rows: Sequence[NewRow]) -> None:
-    """Insert rows in any transaction. A synchronous one is used on the calling thread."""
+async def ainsert(transaction: Any, rows: Sequence[NewRow], databases: Sequence[object]) -> object:
+    """Like `insert`, for any transaction. A synchronous one is used on the calling thread."""
     if is_instance(transaction, _SQLALCHEMY_ASYNC, "async_scoped_session"):
         transaction = transaction()
     if is_instance(transaction, _SQLALCHEMY_ASYNC, "AsyncSession", "AsyncConnection"):
-        await transaction.run_sync(insert, rows)
-    elif is_instance(transaction, "psycopg", "AsyncConnection"):
+        return await transaction.run_sync(insert, rows, databases)
+    if is_instance(transaction, "psycopg", "AsyncConnection"):
         with _hint_for_missing_table():
-            async with transaction.cursor() as cursor:
+            async with _cursor(transaction) as cursor:
                 if len(rows) == 1:
                     await cursor.execute(_PYFORMAT, rows[0], prepare=False)
                 else:
@@ -58,9 +63,20 @@ async def ainsert(transaction: Any, rows: Sequence[NewRow]) -> None:
         from asgiref.sync import sync_to_async  # noqa: PLC0415  # optional dependency
         from django.db import connections  # noqa: PLC0415
 
-        await sync_to_async(lambda: insert(connections[alias], rows))()
+        await sync_to_async(lambda: insert(connections[alias], rows, databases))()
     else:
-        insert(transaction, rows)
+        return insert(transaction, rows, databases)
+    return transaction
+
+
+def _cursor(connection: Any) -> Any:
+    """Return a cursor that accepts the placeholders of `_PYFORMAT`, unlike psycopg's raw ones."""
+    cursor = connection.cursor()
+    if is_instance(cursor, "psycopg", "RawCursor", "AsyncRawCursor"):
+        from psycopg import AsyncCursor, Cursor  # noqa: PLC0415  # optional dependency
+
+        return (AsyncCursor if isinstance(cursor, AsyncCursor) else Cursor)(connection)
+    return cursor
 
 
 @cache

@@ -5,15 +5,16 @@ This runs only on request, and its cost does not depend on the number of waiting
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from embedq.broker.core import Core
-from embedq.broker.jobs.tasks import observe_job
+from embedq.broker.jobs.tasks import has_timed_out, observe_job
 from embedq.broker.limits.limiter import Limiter, leases_with_slots
 from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, Rate
 from embedq.broker.registry import get_group, get_queue
@@ -52,19 +53,21 @@ class Blocker(msgspec.Struct, frozen=True):
         holder: The seq and name of a job that must finish first. For "debounce", it is an older
             call with the same unique key.
         limit: The rate or concurrency that is reached.
+        has_timed_out: Whether the holder has exceeded its timeout, and has not returned.
     """
 
     kind: BlockerKind
     until: int | None = None
     holder: tuple[int, str] | None = None
     limit: Rate | int | None = None
+    has_timed_out: bool = False
 
 
 class Blockers(msgspec.Struct, frozen=True):
     """The reasons for one job, and the leases and waiting claims of its consumer group.
 
     `child` is a child of the job's gather that is not running either. `task` keeps a running job
-    in memory during a long wait.
+    in memory during a long wait. `has_timed_out` means that it keeps its keys after its timeout.
     """
 
     reasons: list[Blocker] = []
@@ -72,6 +75,7 @@ class Blockers(msgspec.Struct, frozen=True):
     claims: int = 0
     child: JobRecord | None = None
     task: str = ""
+    has_timed_out: bool = False
 
 
 class _GroupView(NamedTuple):
@@ -106,6 +110,8 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
     """Implement `Admin.job_blockers`."""
     record = observe_job(engine, seq)
     if record is not None and record.state == "running":
+        if has_timed_out(engine, record.queue, record.seq):
+            return Blockers(has_timed_out=True)
         runs = get_group(get_queue(engine, record.queue), JOB_GROUP).waiting_runs.copy().items()
         found = (v.task for k, v in runs if k.seq == record.seq and k.is_held and v.task)
         return next((Blockers(task=task) for task in found), None)
@@ -121,7 +127,12 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
                     view = _view_of(
                         engine, group, record.seq, message.ordering_key if message else None
                     )
-    reasons = _reasons(engine.reader, record, view)
+    reasons = [
+        replace(each, has_timed_out=True)
+        if each.holder and has_timed_out(engine, record.queue, each.holder[0])
+        else each
+        for each in _reasons(engine.reader, record, view)
+    ]
     if engine.store.stopped is not None:
         reasons.append(Blocker("store_stopped"))
     child = _waiting_child(engine.reader, record, partial(observe_job, engine))
@@ -178,23 +189,26 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
     elif older and (is_due or not read(can_supersede, record.seq, older, now)):
         reasons.append(Blocker("debounce", holder=read(queries.with_name, older)))
     if is_due and message.limits:
-        reasons += _limit_blockers(
-            reader, record, _Limits(message.group, message.limits), view, now
-        )
+        limits = GroupLimits(message.group, _decode_limits(message.limits))
+        reasons += _limit_blockers(reader, record, limits, view, now)
     if is_due and view.isolating is not None:
         reasons.append(Blocker("crash_suspect", holder=read(queries.with_name, view.isolating)))
     return reasons
 
 
-class _Limits:
-    """The stored limits of a group. The limiter stores its usage with each delivery."""
+def _decode_limits(encoded: str) -> list[DeliveryLimit]:
+    with suppress(ValueError, TypeError):  # the host also ignores damaged limits
+        return msgspec.json.decode(encoded, type=list[DeliveryLimit])
+    return []
 
-    def __init__(self, group: int, encoded: str) -> None:
+
+class GroupLimits:
+    """The limits of a group. The limiter stores its usage with each delivery."""
+
+    def __init__(self, group: int, limits: Iterable[DeliveryLimit]) -> None:
         self._group = group
         self._by_scope: dict[tuple[str, str] | None, DeliveryLimit] = {None: DeliveryLimit()}
-        with suppress(ValueError, TypeError):  # the host also ignores damaged limits
-            limits = msgspec.json.decode(encoded, type=list[DeliveryLimit])
-            self._by_scope.update((limit.scope, limit) for limit in limits)
+        self._by_scope.update((limit.scope, limit) for limit in limits)
 
     def classify(
         self, reader: DatabaseReader, seqs: list[int], computed: Mapping[int, str]
@@ -228,7 +242,7 @@ class _Limits:
 
 
 def _limit_blockers(
-    reader: DatabaseReader, record: JobRecord, limits: _Limits, view: _GroupView, now: int
+    reader: DatabaseReader, record: JobRecord, limits: GroupLimits, view: _GroupView, now: int
 ) -> Iterator[Blocker]:
     ((_, limit, key),) = limits.classify(reader, [record.seq], view.limit_keys)
     if (until := limits.full_until(reader, limit, None, now)) is not None:

@@ -46,6 +46,7 @@ class Declarations:
         self._by_process: dict[Client | None, dict[str, _Declaration]] = {}
         #: The schedules that have lost a declaration and have not been updated since.
         self._outdated: set[str] = set()
+        self._failures: schedules.Failures = {}
 
     def declare(
         self,
@@ -85,8 +86,9 @@ class Declarations:
         with self._lock:
             self._drop_ended()
             for name in list(self._outdated):
-                self._store_latest(name)
-                self._outdated.remove(name)
+                with schedules.isolated(name, self._failures):
+                    self._store_latest(name)
+                    self._outdated.remove(name)
 
     def _drop_ended(self) -> None:
         for client in [each for each in self._by_process if each is not None and each.ended]:

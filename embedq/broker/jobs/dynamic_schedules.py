@@ -5,22 +5,26 @@ It does so only when a running worker asks, so that ticks do not accumulate whil
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
 from embedq.broker.call_records import current_call
 from embedq.broker.core import Core, ExclusiveCompositeTask
-from embedq.broker.jobs.schedules import ScheduleTask, advance, get_schedule, redefine
+from embedq.broker.jobs.schedules import (
+    Failures,
+    ScheduleTask,
+    advance,
+    affects_all_schedules,
+    get_schedule,
+    isolated,
+    redefine,
+)
 from embedq.broker.jobs.timetable import Tick, Timetable
 from embedq.broker.registry import declare_queue
-from embedq.errors import InvalidOption
 from embedq.names import check_key, check_queue_name
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
-
-_log = logging.getLogger("embedq.jobs")
 
 #: The number of schedules whose ticks share a commit.
 _BATCH_SIZE: Final = 200
@@ -46,43 +50,55 @@ def set_schedule(engine: Core, name: str, definition: ScheduleDefinition) -> Sch
     return ScheduleTask(engine, name, update, default=new).run()
 
 
-def run_due(engine: Core) -> tuple[int, int | None]:
+def run_due(engine: Core, failures: Failures) -> tuple[int, int | None]:
     """Implement `Admin.schedule_run_due`."""
-    now, enqueued = engine.now_ms(), 0
+    now = engine.now_ms()
+    enqueued = 0
     records = engine.store.query(lambda db: job_queries.due_schedules(db, now))
     if records:
         engine.prefetched.settle_finished()  # a finished run does not overlap
-    for start in range(0, len(records), _BATCH_SIZE):
-        batch = records[start : start + _BATCH_SIZE]
-        pending = [(record, iter(_ticks(record, now))) for record in batch]
-        # Each commit has at most one tick of a schedule, because it reads the stored record.
-        while due := [(each, tick) for each, ticks in pending if (tick := next(ticks, None))]:
-            count, blocked = _enqueue(engine, due)
-            enqueued += count
-            pending = [pair for pair in pending if pair[0].name not in blocked]
+    for name in set(failures).difference(record.name for record in records):
+        failures.pop(name, None)  # the schedule was changed or removed
+    # Schedules share commits. After an error, each one is retried alone to find the cause.
+    separate = [record for record in records if record.name in failures]
+    healthy = [record for record in records if record.name not in failures]
+    for start in range(0, len(healthy), _BATCH_SIZE):
+        batch = healthy[start : start + _BATCH_SIZE]
+        try:
+            for count in _run_together(engine, batch, now):
+                enqueued += count
+        except Exception as error:
+            if affects_all_schedules(error):
+                raise
+            separate += batch
+    for record in separate:
+        with isolated(record.name, failures):
+            for count in _run_together(engine, [record], now):
+                enqueued += count
     return enqueued, engine.store.query(lambda db: job_queries.next_dynamic_tick(db, now))
 
 
+def _run_together(engine: Core, records: Sequence[ScheduleRecord], now: int) -> Iterator[int]:
+    """Commit the due ticks of schedules, and yield how many each round has enqueued."""
+    pending = [(record, iter(_ticks(record, now))) for record in records]
+    # Each commit has at most one tick of a schedule, because it reads the stored record.
+    while due := [(each, tick) for each, ticks in pending if (tick := next(ticks, None))]:
+        count, blocked = _enqueue(engine, due)
+        yield count
+        pending = [pair for pair in pending if pair[0].name not in blocked]
+
+
 def _ticks(record: ScheduleRecord, now: int) -> Sequence[Tick]:
-    definition = record.definition
-    timetable = _timetable(definition.expression, definition.tz)
-    if timetable is None or record.next_tick is None:
+    if record.next_tick is None:
         return ()
+    definition = record.definition
     after = max(record.last_tick, record.next_tick - 1)
-    return _due_ticks(timetable, after, now, definition.catch_up)
+    return _due_ticks(definition.expression, definition.tz, after, now, definition.catch_up)
 
 
-#: Schedules with the same timing share the result.
-_due_ticks = lru_cache(maxsize=64)(Timetable.due)
-
-
-@lru_cache(maxsize=4096)
-def _timetable(expression: str, tz: str) -> Timetable | None:
-    try:
-        return Timetable.parse(expression, tz)
-    except InvalidOption as error:  # for example, this machine lacks the time zone
-        _log.warning("cannot run the schedules with %r in %r: %s", expression, tz, error)
-        return None
+@lru_cache(maxsize=64)  # schedules with the same timing share the result
+def _due_ticks(expression: str, tz: str, after: int, now: int, catch_up: str) -> Sequence[Tick]:
+    return Timetable.parse(expression, tz).due(after, now, catch_up)
 
 
 def _enqueue(engine: Core, due: Sequence[_Due]) -> tuple[int, set[str]]:

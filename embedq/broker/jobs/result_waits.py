@@ -58,7 +58,7 @@ def _reachable(graph: dict[int, set[int]], seq: int) -> set[int]:
 
 def _warn(engine: Core, queue: str, older: int, newer: int) -> None:
     text = (
-        f"queue {queue!r}: the debounced call {engine.ids.encode(newer)} starts on the next free "
+        f"queue {queue!r}: the call {engine.ids.encode(newer)} starts on the next free "
         f"worker, because the older call {engine.ids.encode(older)} waits for it; the older call "
         "continues after it, so remove that wait if the order matters"
     )

@@ -6,7 +6,10 @@ restoring a removed schedule can decrease `last_tick`, and never to a time befor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,19 +17,55 @@ from msgspec.structs import replace
 from embedq.broker.call_records import Record, commit_recorded, current_call
 from embedq.broker.core import Core
 from embedq.broker.jobs.bounds import UNBOUNDED, split_bounds
-from embedq.broker.jobs.tasks import get_job
 from embedq.broker.put import BoundedPut, PutRequest, queue_full
 from embedq.broker.registry import declare_queue
-from embedq.errors import InvalidOption, ScheduleNotFound
+from embedq.errors import (
+    EmbedqError,
+    InvalidOption,
+    ScheduleNotFound,
+    StorageError,
+    StoreCorrupt,
+    StoreFailed,
+)
 from embedq.message import Draft
 from embedq.storage.ops import DeleteSchedule, MarkJobQueue, Op, SaveSchedule
 from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.jobs import FINAL_STATES, ScheduleDefinition, ScheduleRecord
+from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
+from embedq.storage.rows import SCHEDULE_HEADER
 from embedq.storage.writer import Task
 
-#: Headers of a scheduled job: the schedule's name, and the tick in Unix milliseconds.
-SCHEDULE_HEADER: Final = "embedq-schedule"
+_log = logging.getLogger("embedq.jobs")
+
+#: The header that contains the tick of a scheduled job, in Unix milliseconds.
 TICK_HEADER: Final = "embedq-tick"
+
+#: The class of the error that currently delays each schedule, by name.
+Failures = dict[str, type[Exception]]
+
+
+def affects_all_schedules(error: Exception) -> bool:
+    """Return whether no schedule can be the cause, as with a full disk or an unavailable host."""
+    return isinstance(error, StorageError) and not isinstance(error, StoreFailed | StoreCorrupt)
+
+
+@contextmanager
+def isolated(name: str, failures: Failures) -> Iterator[None]:
+    """Suppress an error of one schedule, so that the others continue. The caller retries later.
+
+    The error is logged once, and stays in `failures` until the block succeeds. An error that
+    affects all schedules is raised.
+    """
+    try:
+        yield
+    except Exception as error:
+        if affects_all_schedules(error):
+            raise
+        if failures.get(name) is not type(error):
+            is_unexpected = not isinstance(error, EmbedqError)
+            _log.warning("schedule %r is waiting: %s", name, error, exc_info=is_unexpected)
+        failures[name] = type(error)
+    else:
+        failures.pop(name, None)
 
 
 def declare_schedule(
@@ -91,6 +130,7 @@ def redefine(
     old, record.definition = record.definition, definition
     if record.removed:  # `now` may precede a tick that was handled while this call was waiting
         record.last_tick = min(record.last_tick, engine.now_ms())
+        record.pauses = ()
     if record.removed or (old.expression, old.tz) != (definition.expression, definition.tz):
         record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
     if record.next_tick is not None and record.next_tick <= record.last_tick:
@@ -128,7 +168,10 @@ def advance(
     if tick <= record.last_tick:
         return False
     record.last_tick, record.next_tick = tick, next_tick
-    return not (skip or record.paused or _overlaps(engine, record))
+    is_paused = record.paused or bisect_left(record.pauses, tick) % 2 == 1
+    if record.pauses and not record.paused and tick > record.pauses[-1]:
+        record.pauses = ()
+    return not (skip or is_paused or _overlaps(engine, record))
 
 
 def run_schedule(engine: Core, name: str, request_id: str) -> int:
@@ -142,7 +185,27 @@ def run_schedule(engine: Core, name: str, request_id: str) -> int:
 
 def pause_schedule(engine: Core, name: str, *, paused: bool) -> None:
     """Implement `Admin.schedule_pause`."""
-    ScheduleTask(engine, name, lambda record: setattr(record, "paused", paused)).run()
+
+    def update(record: ScheduleRecord) -> None:
+        if record.paused == paused:
+            return
+        now = engine.now_ms()
+        if paused or _has_tick_before_pause(record):
+            record.pauses += (max([now, *record.pauses]),)  # the clock may have moved back
+        else:  # all due ticks fall in the pause, and no process may have skipped them
+            record.pauses = ()
+            record.last_tick = max(record.last_tick, now)
+            record.next_tick = _next_tick(record.definition, record.last_tick, record.next_tick)
+        record.paused = paused
+
+    ScheduleTask(engine, name, update).run()
+
+
+def _has_tick_before_pause(record: ScheduleRecord) -> bool:
+    """Return whether a paused schedule has missed a tick that `catch_up` may still enqueue."""
+    if record.next_tick is None or not record.pauses:  # earlier releases stored no times
+        return False
+    return record.next_tick <= record.pauses[-1]
 
 
 def remove_schedule(engine: Core, name: str) -> None:
@@ -157,13 +220,12 @@ def get_schedule(engine: Core, name: str, *, removed: bool = False) -> ScheduleR
 
 
 def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
-    if record.definition.overlap != "skip" or record.last_seq is None:
-        return False
-    previous = get_job(engine, record.last_seq)
-    if previous is None or previous.state in FINAL_STATES:
-        return False
-    # A call of an earlier definition may wait in a queue that no longer has a worker.
-    return previous.state != "queued" or previous.queue == record.definition.queue
+    definition = record.definition
+    return definition.overlap == "skip" and engine.store.query(
+        lambda db: job_queries.has_unfinished_run(
+            db, record.name, definition.queue, engine.now_ms()
+        )
+    )
 
 
 def tick_draft(name: str, definition: ScheduleDefinition, tick: int | None) -> Draft:

@@ -16,6 +16,7 @@ from embedq.storage.ops import Op, SaveSignal, Transaction
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.workflows import get_signal
+from embedq.support.stored_result import plain_json
 
 #: Longer than the time for which the providers of webhooks commonly repeat an event.
 _KEY_WINDOW_MS: Final = 30 * 86_400_000
@@ -77,6 +78,7 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
         return tx.execute(DEDUP_FIND, arguments).fetchone() is not None
 
     def _row_key(self, value: bytes) -> str:
+        value = plain_json(value)  # A repeat can come from another language.
         with suppress(ValueError, RecursionError):  # A repeat can have its members reordered.
             value = msgspec.json.encode(msgspec.json.decode(value), order="sorted")
         content = msgspec.json.encode([self.key, self.signal.name]) + value

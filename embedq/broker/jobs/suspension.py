@@ -31,6 +31,7 @@ from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task
+from embedq.support.stored_result import STORED_BYTES_MAX, plain_json
 
 _Rows = list[tuple[QueueState, Row]]
 
@@ -96,13 +97,17 @@ def check_child_count(count: int, limits: Limits) -> None:
 def check_signal(name: str, value: bytes, limits: Limits) -> None:
     """Raise InvalidName or LimitExceeded unless a signal can be stored."""
     check_key(name, "signal name")
-    if len(value) > limits.signal_bytes:
-        raise LimitExceeded(
-            f"signal {name!r} has {len(value)} bytes, which exceeds "
-            f"signal_bytes={limits.signal_bytes}",
-            hint="write the data to a file or a database and send its location",
-            limit="signal_bytes",
-        )
+    if (size := len(plain_json(value))) > limits.signal_bytes:
+        problem = f"has {size} bytes, which exceeds signal_bytes={limits.signal_bytes}"
+    elif len(value) > STORED_BYTES_MAX:
+        problem = f"exceeds {STORED_BYTES_MAX} bytes together with its types"
+    else:
+        return
+    raise LimitExceeded(
+        f"signal {name!r} {problem}",
+        hint="write the data to a file or a database and send its location",
+        limit="signal_bytes",
+    )
 
 
 def enter_wait(
@@ -346,6 +351,7 @@ class _OpenWaitsTask(_EndRunTask):
             by_queue.setdefault(rows[position][0], []).append(position)
         for queue, each in by_queue.items():
             put = RowsPut(engine, queue, [rows[n][1] for n in each], opened.now)
+            put.op.uses_reserve = True  # the children of a running job
             tasks.append(put)
             link.puts.append((put.op, each))
         self._puts += tasks

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.resumption import can_compensate, run_due
@@ -18,6 +19,11 @@ from embedq.storage.ops.workflows import MarkHandled
 from embedq.storage.read import jobs as job_queries, reopening
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 
+_TIMED_OUT: Final = (
+    "the attempt has exceeded its timeout, but the job keeps its keys until its function returns; "
+    "restart its process, or cancel the job with force to free the keys"
+)
+
 
 def get_job(engine: Core, seq: int) -> JobRecord | None:
     """Return a job, or None if it does not exist or has expired."""
@@ -30,7 +36,19 @@ def observe_job(engine: Core, seq: int) -> JobRecord | None:
     if record is None or record.state != "running":
         return record
     with engine.prefetched.recalled(engine.queues.get(record.queue), [record.seq]):
-        return get_job(engine, seq)
+        record = get_job(engine, seq)
+    if record is not None and has_timed_out(engine, record.queue, record.seq):
+        record.warnings = {**record.warnings, _TIMED_OUT: False}
+    return record
+
+
+def has_timed_out(engine: Core, queue: str, seq: int) -> bool:
+    """Return whether a job keeps its keys because its function runs past its timeout."""
+    state = engine.queues.get(queue)
+    groups = () if state is None else list(state.groups)
+    return any(
+        each.name == JOB_GROUP and each.leases.get(seq) in each.timed_out for each in groups
+    )
 
 
 def cancel_job(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from itertools import count, islice, takewhile
 from typing import Final, NamedTuple
@@ -13,7 +12,8 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from embedq.broker.jobs.bounds import UNBOUNDED, Bounds, split_bounds
-from embedq.clock import from_ms, parse_duration, to_ms
+from embedq.broker.jobs.cron import Cron
+from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.limits import LIMITS
 from embedq.policy import Duration
@@ -22,8 +22,6 @@ from embedq.storage.read.jobs import MISSED_AFTER_MS
 #: The number of missed ticks that `catch_up="all"` enqueues at most.
 CATCH_UP_MAX: Final = 1_000
 _INTERVAL_MIN_S: Final = 0.1
-#: How far `between` looks for the previous tick.
-_LOOKBACK_MS: Final = 2 * 86_400_000
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -115,13 +113,11 @@ class Timetable:
         return count(origin + (passed + 1) * self._interval, self._interval)
 
     def _cron_ticks(self, after: int) -> Iterator[int]:
-        with suppress(OverflowError):  # there are no ticks after the year 9999
-            start = from_ms(after // 1000 * 1000).astimezone(self.zone)
-            for moment in CronSim(self.expression, start):
-                # Starting in the repeated hour at the end of DST can yield times that have passed.
-                if (tick := to_ms(moment.timestamp())) > after:
-                    after = tick
-                    yield tick
+        cron = Cron(self.expression, self.zone)
+        tick = cron.next(after // 1000)
+        while tick is not None:
+            yield tick * 1000
+            tick = cron.next(tick)
 
     def next(self, after: int) -> int | None:
         """Return the first tick later than `after`, or None if there is none."""
@@ -129,12 +125,7 @@ class Timetable:
 
     def between(self, start: int, end: int) -> Iterator[int]:
         """Return the ticks from `start` to `end` inclusive, oldest first."""
-        # Continue from the previous tick, as a running schedule does. At a clock change, the
-        # result of cronsim can depend on where its search begins.
-        earlier = start - _LOOKBACK_MS
-        previous = max(self.latest(earlier, start - 1, 1), default=earlier)
-        ticks = takewhile(lambda tick: tick <= end, self._after(previous))
-        return (tick for tick in ticks if tick >= start)
+        return takewhile(lambda tick: tick <= end, self._after(start - 1))
 
     def latest(self, after: int, until: int, limit: int) -> list[int]:
         """Return the last `limit` ticks in (after, until], oldest first."""
@@ -197,7 +188,7 @@ def _checked_cron(cron: object) -> str:
 def _cron_problem(expression: str) -> str | None:
     """Return why an expression is invalid, or None."""
     try:
-        matches = list(islice(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC)), 1))
+        matches = list(islice(CronSim(expression, datetime(2000, 1, 1)), 1))  # noqa: DTZ001
     except CronSimError as error:
         return str(error).lower()
     return None if matches else "it never matches"

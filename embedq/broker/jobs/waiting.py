@@ -27,11 +27,12 @@ async def await_job(engine: Core, seq: int, timeout: float) -> None:
     import asyncio  # noqa: PLC0415  # lazy import
 
     from embedq.broker.aio import current_bridge  # noqa: PLC0415  # loads asyncio
+    from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
     loop, bridge = current_bridge()
     finished: asyncio.Future[None] = loop.create_future()
     with engine.job_waiters.watch(seq, partial(bridge.resolve, finished)):
-        if await asyncio.to_thread(_is_pending, engine, seq):
+        if await to_thread_or_here(_is_pending, engine, seq):
             await asyncio.wait([finished], timeout=min(timeout, WAIT_MAX_S))
 
 

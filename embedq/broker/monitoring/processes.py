@@ -25,12 +25,16 @@ _CLOSE_CAUSES: Final = (
 
 
 class StuckCall(msgspec.Struct, frozen=True):
-    """A handler call that was abandoned but has not returned. `job` is None for a message."""
+    """A handler call that was abandoned but has not returned. `job` is None for a message.
+
+    `kept` has the seqs of its messages that stay leased, so that they keep their keys.
+    """
 
     seq: int
     job: str | None
     attempt: int
     started: int
+    kept: tuple[int, ...] = ()
 
 
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):

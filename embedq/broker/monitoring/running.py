@@ -47,7 +47,7 @@ def process_activity(engine: Core) -> list[ProcessActivity]:
     reported, clients = found.copy(), {each.id: each for each in registry.client_sessions()}
     owners: dict[int, ProcessActivity] = {}
     listed: list[tuple[OpenDelivery, int]] = []
-    for row in engine.reader.read(open_deliveries, _running(engine)):
+    for row in engine.reader.read(open_deliveries, _running(engine, reported)):
         if (session := row.session) == engine.listener_session:
             continue
         is_own = session == engine.session or row.worker == f"host-{os.getpid()}"
@@ -96,15 +96,17 @@ def _stuck_records(process: ProcessInfo, worker: str) -> list[RunningRecord]:
     return sorted(records, key=lambda each: each.started)[:LISTED_MAX]
 
 
-def _running(engine: Core) -> list[tuple[int, int]]:
-    """Return the seq and group of each lease whose handler has started and not ended."""
+def _running(engine: Core, reported: Sequence[ProcessActivity]) -> list[tuple[int, int]]:
+    """Return the seq and group of each lease whose handler is running and not listed as stuck."""
+    consumers = [each for activity in reported for each in activity.process.consumers]
+    stuck = {seq for each in consumers for call in each.stuck_calls for seq in call.kept}
     found: list[tuple[int, int]] = []
     engine.prefetched.refresh()
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         for group in engine.groups():
             for source, same in groupby(group.leases.values(), lambda each: each.prefetched_by):
-                leases = list(same)
+                leases = [x for x in same if not (x.seq in stuck and x in group.timed_out)]
                 states = [None] * len(leases) if source is None else source.finished(leases)
                 pairs = zip(leases, states, strict=True)
                 found += [(lease.seq, group.id) for lease, state in pairs if state is None]

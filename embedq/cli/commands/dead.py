@@ -340,6 +340,7 @@ def redrive(
             found = letters.redrive(
                 *selected,
                 **_parse_filters({**filters, "group": group}),
+                all=select_all,
                 limit=limit and limit - len(receipts),
                 by=_MOVED_BY,
                 strict=strict,
@@ -393,6 +394,7 @@ def purge(
             removed += letters.purge(
                 *selected,
                 **_parse_filters({**filters, "group": group}),
+                all=select_all,
                 limit=limit and limit - removed,
                 progress=lambda done, _total: bar(done, total),
             )

@@ -28,6 +28,7 @@ from embedq.support.command_output import flush_printed_lines, keep_loggers_enab
 from embedq.support.database_url import with_password
 from embedq.support.locks import new_lock
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from embedq.workers.debugger import pause_timeouts_in_debugger
 
 #: How long handlers may take to finish before a reload.
 GRACE_S: Final = 2.0
@@ -110,6 +111,7 @@ def _load_and_run(
 def _run(parent: Parent, broker: Broker) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     broker.consumers.is_worker = True
+    pause_timeouts_in_debugger()
     try:
         broker.start()
     except EmbedqError as error:

@@ -6,6 +6,7 @@ import os
 import platform
 import stat
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -51,6 +52,7 @@ from embedq.storage.disk.files import (
     world_writable_hint,
 )
 from embedq.storage.disk.lockfile import Owner, resume_hint
+from embedq.storage.disk.space import free_page_bytes, minimum_bytes
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.ownership import find_owner
 from embedq.storage.read.counts import STRANDED_MAX, GroupCount, OfflineStats, QueueCount
@@ -277,11 +279,14 @@ def _check_filesystem(path: Path, facts: Facts) -> Iterator[Finding]:
 
 def _check_disk(path: Path, facts: Facts) -> Iterator[Finding]:
     free, watermark = free_bytes(path.parent), _watermark()
+    if free >= minimum_bytes(watermark):
+        with suppress(EmbedqError):  # another check reports a database that cannot be read
+            free += ReadOnlyStore(path).read(free_page_bytes)
     facts.append(("disk", f"{size(free)} free, puts are refused below {size(watermark)}"))
     if free < watermark:
         yield Finding(
             Severity.WARNING,
-            f"the disk has {size(free)} free: puts are refused, but acks still succeed",
+            f"the disk has {size(free)} free: new puts are refused, but consumers continue",
             "free disk space; puts resume within a second",
         )
     elif free < _LOW_DISK_FACTOR * watermark:

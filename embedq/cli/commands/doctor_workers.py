@@ -43,6 +43,15 @@ def check_workers(processes: Iterable[ProcessInfo]) -> Iterator[Finding]:
                     "list them with `embedq workers`; restart the process to end them, and set "
                     "timeouts on the calls that block",
                 )
+            if kept := sum(len(call.kept) for call in each.stuck_calls):
+                yield Finding(
+                    Severity.WARNING,
+                    f"{name} keeps the keys of {pluralize(kept, 'message')} until a handler that "
+                    "has exceeded its timeout returns; retries and other messages with those keys "
+                    "wait",
+                    "restart the process, or free the keys of a job with "
+                    "`embedq jobs cancel ID --force`",
+                )
 
 
 def check_spark_sessions(common: GlobalOptions, view: StoreView) -> Iterator[Finding]:

@@ -124,8 +124,6 @@ def get(
             hint = f"the queue is paused; run `embedq resume {quote(queue)}`"
         elif request.temporary_group is not None:
             hint = f"the group does not exist; use --group, or run `embedq peek {quote(queue)}`"
-        elif request.group_created:
-            hint = "the group was just created, and receives the messages that are put from now on"
         error = Empty(f"queue {queue!r} has no message ready for group {group!r}", hint=hint)
         if request.group_created:
             error.details["group_created"] = True
@@ -134,7 +132,6 @@ def get(
 
 def _group(backend: Backend, queue: QueueHandle, request: _Request) -> GroupHandle:
     """Return the group. With --no-ack, it does not take the backlog from a later consumer."""
-    from embedq.broker.registry import FIRST  # noqa: PLC0415
     from embedq.broker.state import GroupUse  # noqa: PLC0415
 
     name = request.temporary_group or request.group
@@ -143,7 +140,7 @@ def _group(backend: Backend, queue: QueueHandle, request: _Request) -> GroupHand
         group = backend.group(queue, name)
     else:
         use = GroupUse.IMPLIED if request.temporary_group is None else GroupUse.TEMPORARY
-        backend.admin.declare_group(queue.name, name, FIRST, use)
+        backend.admin.declare_group(queue.name, name, "auto", use)
         group = backend.existing_group(queue, name)
     return group
 

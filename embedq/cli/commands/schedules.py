@@ -98,7 +98,7 @@ def _state(status: ScheduleStatus) -> str:
     "--overlap",
     type=click.Choice(["allow", "skip"]),
     default="allow",
-    help="Whether to enqueue a tick while the previous run is unfinished. Default: allow.",
+    help="Whether to enqueue a tick while an earlier run is unfinished. Default: allow.",
 )
 @with_global_options
 def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) -> None:  # noqa: ANN401
@@ -160,7 +160,7 @@ def _parse_json(text: str, option: str, expected: type, name: str) -> object:
 @click.argument("name")
 @with_global_options
 def run(common: GlobalOptions, name: str) -> None:
-    """Enqueue the job of schedule NAME now, and print its id. The next run is not affected."""
+    """Enqueue the job of schedule NAME now, and print its id. The next tick does not change."""
     with database.open_backend(common) as backend:
         job_id = backend.ids.encode(backend.admin.schedule_run(name, os.urandom(16).hex()))
     output.print_result({"schedule": name, "id": job_id}, job_id, as_json=common.json)
@@ -236,7 +236,7 @@ def pause(common: GlobalOptions, name: str) -> None:
 @click.argument("name")
 @with_global_options
 def resume(common: GlobalOptions, name: str) -> None:
-    """Resume the paused schedule NAME."""
+    """Resume the paused schedule NAME with its next tick."""
     with database.open_backend(common) as backend:
         backend.admin.schedule_pause(name, paused=False)
     _report(common, name, "active")

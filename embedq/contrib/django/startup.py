@@ -1,19 +1,22 @@
 """Start-up of Django in consumer processes, and of consumers in Django's server processes."""
 
-import atexit
 import logging
 import os
 import sys
-import threading
 from typing import Final
 
 import django
+from django.conf import settings
 from django.utils.autoreload import DJANGO_AUTORELOAD_ENV
 
 from embedq.app.broker import Broker, configure_brokers
+from embedq.app.django_test_run import management_command
+from embedq.app.runtime import django_test_directory
 from embedq.app.settings import TEST_DIRECTORY
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.connections import ConnectionCleanup
+from embedq.contrib.django.isolation import watch_test_environment
+from embedq.support.imports import imported_module, is_importing
 from embedq.workers import django_databases
 from embedq.workers.worker_context import is_worker
 
@@ -56,15 +59,20 @@ def start(broker: Broker | None = None) -> None:
     if broker.running or is_worker() or _is_reloader_parent():
         return
     configure_brokers(install_hooks)
-    broker.start()
-    # Ordinary exit handlers run after concurrent.futures has shut down, which would break the
-    # async ORM calls of handlers that are still running.
-    getattr(threading, "_register_atexit", atexit.register)(_stop, broker)
+    if django_test_directory() is not None:  # The project may lack embedq's application.
+        watch_test_environment()
+    grace = _RELOAD_GRACE_S if _is_reloader_child() else None
+    with broker._lifecycle.starting_until_exit(grace, is_server=_is_server()):  # noqa: SLF001
+        broker.start()
 
 
-def _stop(broker: Broker) -> None:
-    if not broker.holder.is_forked:
-        broker.stop(_RELOAD_GRACE_S if _is_reloader_child() else None)
+def _is_server() -> bool:
+    """Return whether this process serves the WSGI application, or is loading it to do so."""
+    if (command := management_command()) is None:
+        return imported_module("django.core.wsgi") is not None
+    # Any command can import that module through `django.test`, but not the project's own module.
+    application = getattr(settings, "WSGI_APPLICATION", None) or ""
+    return command == "runserver" or is_importing(application.rpartition(".")[0])
 
 
 def _is_reloader_child() -> bool:

@@ -1,4 +1,4 @@
-"""A test runner that keeps `manage.py test` from writing to the project's queues."""
+"""A test runner that gives each test class its own queues under `--parallel`."""
 
 import os
 from typing import Any
@@ -22,7 +22,7 @@ class _ParallelTestSuite(runner.ParallelTestSuite):  # type: ignore[misc]
 
 
 class DiscoverRunner(runner.DiscoverRunner):  # type: ignore[misc]
-    """Django's test runner, with a temporary database for every broker. Set it as TEST_RUNNER."""
+    """Django's test runner, with new temporary databases for each parallel test class."""
 
     parallel_test_suite = _ParallelTestSuite
 

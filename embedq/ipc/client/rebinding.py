@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from embedq.broker.admin import Admin, QueueInfo
-from embedq.broker.registry import FIRST
 from embedq.errors import (
     EmbedqError,
     JobNotFound,
@@ -32,6 +31,7 @@ _DECLARING: Final = {
     "declare": 1,
     "job_register": 1,
     "declare_group": 2,
+    "imply_group": 2,
     "group": 2,
     "set_limits": 2,
 }
@@ -106,7 +106,7 @@ class Declarations:
 
 
 def _has_default_start(method: str, args: tuple[Any, ...]) -> bool:
-    return method in {"group", "declare_group"} and args[2:] in {(), ("auto",), (FIRST,)}
+    return method in {"group", "declare_group"} and args[2:] in {(), ("auto",)}
 
 
 def _repeat(admin: Admin, method: str, args: tuple[Any, ...]) -> None:

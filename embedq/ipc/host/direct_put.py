@@ -29,7 +29,7 @@ def commit(
     if queue.policy.max_length is not None or len(log.results) > _MAX_UNCONFIRMED:
         return None
     protocol.check_put(request)
-    puts = IdempotentPuts(engine)
+    puts = IdempotentPuts(engine, uses_reserve=request.handler is not None)
     puts.add(log, request.n, queue, request.kind, request.bodies)
     try:
         engine.writer.run(puts)

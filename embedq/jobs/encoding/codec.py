@@ -14,7 +14,7 @@ import msgspec
 
 from embedq.broker.jobs.calls import JOB_TIMEOUT
 from embedq.errors import InvalidPayload
-from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, with_zones
+from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec
 from embedq.jobs.encoding.values import annotation_codec, result_codec
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.jobs.status import JobStatus
@@ -184,6 +184,14 @@ class CallCodec:
         decoders = [each for key in keys_in_order if (each := codecs[key][0].plain_decoder)]
         return _Plan(codecs, set(), decoders if len(decoders) == len(keys_in_order) else None)
 
+    def unknown_keywords(self, call: Call) -> list[str]:
+        """Return the keywords of a call that the function does not accept."""
+        parameters = self.signature.parameters.values()
+        if any(each.kind is each.VAR_KEYWORD for each in parameters):
+            return []
+        names = {x.name for x in parameters if x.kind in {x.POSITIONAL_OR_KEYWORD, x.KEYWORD_ONLY}}
+        return [key for key in call.kwargs if key not in names]
+
     def defaults(self) -> dict[str, Any]:
         """Return the default of each parameter that has one, as a JSON value if possible."""
         parameters = self.signature.parameters.values()
@@ -275,13 +283,12 @@ class CallCodec:
         def raw(key: int | str, value: object) -> msgspec.Raw:
             codec, what = codecs[key]
             if isinstance(codec, DeferredCodec):
-                data, is_typed = codec.encode_argument(value, what)
+                data, tree, is_typed = codec.encode_argument(value, what)
                 if is_typed:
                     typed.append(key)
-                    codec = codec.resolved
             else:
-                data = codec.encode(value, what)
-            if (tree := codec.zones(value, data, what)) is not None:
+                data, tree = codec.encode_zoned(value, what) or (codec.encode(value, what), None)
+            if tree is not None:
                 zones.append((key, tree))
             return msgspec.Raw(data)
 
@@ -335,9 +342,7 @@ class CallCodec:
             codec, what = codecs[key]
             if type(codec) is DeferredCodec and key not in typed:
                 codec = UNTYPED
-            value = codec.decode(data, what)
-            if key in zones:
-                value = with_zones(value, zones[key], what)
+            value = codec.decode_tree(data, zones.get(key), what, only_zones=True)
             if isinstance(key, str):
                 kwargs[key] = value
             else:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.support.pydantic_dump import excluded_fields
+from embedq.support.pydantic_dump import excluded_fields, has_serializer, serialized_fields
 from embedq.support.type_hints import field_names
 
 _field_names: Final = lru_cache(maxsize=512)(field_names)
@@ -29,6 +29,17 @@ def fields_of(value: Any) -> dict[str, object] | None:  # noqa: ANN401
         for name in excluded_fields(value):
             del fields[name]
     return fields
+
+
+@lru_cache(maxsize=512)
+def custom_fields(cls: Any) -> frozenset[str]:  # noqa: ANN401
+    """Return the fields of a pydantic record that a serializer or an exclusion can hide."""
+    fields = getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", {})
+    if getattr(getattr(cls, "__pydantic_decorators__", None), "model_serializers", None):
+        return frozenset(fields)
+    return frozenset(serialized_fields(cls)).union(
+        name for name, field in fields.items() if field.exclude or has_serializer(field.annotation)
+    )
 
 
 def set_field(record: Any, name: str, value: object) -> None:  # noqa: ANN401

@@ -26,7 +26,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from embedq.jobs.encoding.records import fields_of, set_field
-from embedq.jobs.encoding.type_tree import LEAVES, json_of
+from embedq.jobs.encoding.type_tree import LEAVES, sort_key
 from embedq.jobs.encoding.zones import in_zone
 from embedq.support.type_hints import (
     class_of,
@@ -37,7 +37,7 @@ from embedq.support.type_hints import (
     tuple_length,
 )
 
-_PARSERS: Final[dict[str, Callable[[str], object]]] = {
+PARSERS: Final[dict[str, Callable[[str], object]]] = {
     name: cls if issubclass(cls, PurePath | Decimal) else partial(msgspec.convert, type=cls)
     for name, cls in LEAVES.items()
 }
@@ -48,53 +48,63 @@ _COLLECTIONS: Final[dict[str, type]] = {
     "frozenset": frozenset,
 }
 _ABSTRACT: Final = (Hashable, Iterable, Collection, Sequence, AbstractSet, MutableSet, PathLike)
-_KEYS: Final = object()
-_MISMATCH: Final = "the stored types do not match the value"
+KEYS: Final = object()
 
 
-def restore(value: object, node: object, annotation: object = NoReturn) -> Any:  # noqa: ANN401
+class MismatchError(ValueError):
+    """A value has another structure than its type tree."""
+
+    def __init__(self) -> None:
+        super().__init__("the stored types do not match the value")
+
+
+def restore(value: object, node: object, annotation: object, *, has_zones: bool) -> Any:  # noqa: ANN401
     """Return `value` with the types of a tree, or raise ValueError. `value` may be modified.
 
-    Without an annotation, the tree changes only time zones.
+    With the annotation `NoReturn`, the tree changes only time zones. If the value already
+    `has_zones`, they remain, because a validator may have chosen them.
     """
     try:
-        return _Position(annotation).restore(value, node)
+        return Position(annotation, has_zones=has_zones).restore(value, node)
     except (TypeError, LookupError, ArithmeticError, RecursionError, msgspec.DecodeError) as error:
-        raise ValueError(_MISMATCH) from error
+        raise MismatchError from error
 
 
-class _Position:
+class Position:
     """Restores the values that have one annotation. `NoReturn` allows no conversion."""
 
-    def __init__(self, annotation: object) -> None:
-        self._annotation = annotation
+    def __init__(self, annotation: object, *, has_zones: bool = False) -> None:
+        self.annotation = annotation
+        self._has_zones = has_zones
         members = plain_members(annotation)
         self._is_open = Any in members
         self._is_uniform = self._is_open or annotation is NoReturn
-        self._classes = [each for each in map(class_of, members) if isinstance(each, type)]
+        self.classes = [each for each in map(class_of, members) if isinstance(each, type)]
         #: Whether the annotation of an item depends on its key or index.
         self._has_fields = any(field_types(each) or tuple_length(each) for each in members)
-        self._inner: dict[object, _Position] = {}
+        self._inner: dict[object, Position] = {}
 
     def _allows(self, cls: type) -> bool:
         if self._is_open:
             return True
         # `issubclass` raises for a TypedDict or a protocol.
         bases = (*cls.__mro__, *(each for each in _ABSTRACT if issubclass(cls, each)))
-        return any(each in bases for each in self._classes)
+        return any(each in bases for each in self.classes)
 
-    def _at(self, key: object) -> _Position:
-        """Return the position of a field or an item, or for `_KEYS` that of a dict's keys."""
+    def at(self, key: object) -> Position:
+        """Return the position of a field or an item, or for `KEYS` that of a dict's keys."""
         if self._is_uniform:
             return self
-        if not self._has_fields and key is not _KEYS:
+        if not self._has_fields and key is not KEYS:
             key = None
         if key not in self._inner:
-            own = self._annotation
-            self._inner[key] = _Position(key_type(own) if key is _KEYS else item_type(own, key))
+            own = self.annotation
+            inner = key_type(own) if key is KEYS else item_type(own, key)
+            self._inner[key] = Position(inner, has_zones=self._has_zones)
         return self._inner[key]
 
     def restore(self, value: Any, node: Any) -> object:  # noqa: ANN401, PLR0911
+        """Restore one value at this position."""
         if node is None:
             return value
         if node == "bool":
@@ -108,7 +118,8 @@ class _Position:
             return self._collection(value, _COLLECTIONS[kind], node[1])
         if kind in {"datetime", "time"}:
             value = self._leaf(value, kind, value)
-            return in_zone(value, *node[1:]) if isinstance(value, datetime | time) else value
+            needs_zone = isinstance(value, datetime | time) and not self._has_zones
+            return in_zone(value, *node[1:]) if needs_zone else value
         if kind == "dict":
             return self._dict(value, node[1], node[2])
         if kind == "copy":
@@ -116,7 +127,7 @@ class _Position:
         return self._key(value, node)
 
     def _leaf(self, value: object, name: str, text: str) -> object:
-        return _PARSERS[name](text) if type(value) is str and self._allows(LEAVES[name]) else value
+        return PARSERS[name](text) if type(value) is str and self._allows(LEAVES[name]) else value
 
     def _key(self, key: object, node: Any) -> object:  # noqa: ANN401
         if type(key) is not str:
@@ -129,18 +140,18 @@ class _Position:
         """Restore values at this position."""
         if table[0][0] is None and not table[1]:
             return items
-        return list(map(self.restore, items, _nodes(table, len(items))))
+        return list(map(self.restore, items, item_nodes(table, len(items))))
 
     def _collection(self, value: Any, stored: type, table: Any) -> object:  # noqa: ANN401
         if not isinstance(value, list | tuple | set | frozenset | deque):
             return value
         is_sorted = table[1] and stored in {set, frozenset}
-        items: Any = sorted(value, key=json_of) if is_sorted else value
+        items: Any = sorted(value, key=sort_key) if is_sorted else value
         if isinstance(value, tuple) and self._has_fields:
-            pairs = enumerate(zip(items, _nodes(table, len(items)), strict=True))
-            items = [self._at(index).restore(*pair) for index, pair in pairs]
+            pairs = enumerate(zip(items, item_nodes(table, len(items)), strict=True))
+            items = [self.at(index).restore(*pair) for index, pair in pairs]
         else:
-            items = self._at(0).restore_all(items, table)
+            items = self.at(0).restore_all(items, table)
         cls: Any = type(value)
         if cls is list and self._allows(stored):
             return stored(items)
@@ -152,10 +163,10 @@ class _Position:
 
     def _dict(self, value: object, keys: object, values: object) -> object:
         if isinstance(value, dict):
-            new_keys = self._at(_KEYS).restore_all(value, keys)
-            nodes = _nodes(values, len(value))
+            new_keys = self.at(KEYS).restore_all(value, keys)
+            nodes = item_nodes(values, len(value))
             pairs = [
-                (new_key, self._at(key).restore(item, node))
+                (new_key, self.at(key).restore(item, node))
                 for new_key, (key, item), node in zip(new_keys, value.items(), nodes, strict=True)
             ]
             value.clear()  # in place, because it can be an instance of a subclass
@@ -167,18 +178,18 @@ class _Position:
         if isinstance(value, dict):
             for key, node in pairs if fills_dict else ():
                 if key in value:
-                    value[key] = self._at(key).restore(value[key], node)
+                    value[key] = self.at(key).restore(value[key], node)
         elif (fields := fields_of(value)) is not None:
             for name, node in pairs:
                 item = fields.get(name)
-                if (restored := self._at(name).restore(item, node)) is not item:
+                if (restored := self.at(name).restore(item, node)) is not item:
                     set_field(value, name, restored)
         return value
 
 
-def _nodes(table: Any, count: int) -> list[object]:  # noqa: ANN401
+def item_nodes(table: Any, count: int) -> list[object]:  # noqa: ANN401
     """Return the node of each item."""
     nodes, indexes = table
     if indexes and len(indexes) != count:
-        raise ValueError(_MISMATCH)
+        raise MismatchError
     return [nodes[index] for index in indexes] or [nodes[0]] * count

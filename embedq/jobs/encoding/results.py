@@ -18,19 +18,23 @@ from embedq.jobs.encoding import marked_json
 from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, is_json
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.pydantic_dump import without_marks
-from embedq.support.stored_result import SEPARATOR, Trailer, join, split, unstored
+from embedq.support.stored_result import (
+    SEPARATOR,
+    STORED_BYTES_MAX,
+    Trailer,
+    join,
+    split,
+    unstored,
+)
 
 if TYPE_CHECKING:
-    from embedq.jobs.encoding import lost_classes, restoring, type_tree
+    from embedq.jobs.encoding import lost_classes, type_tree
 else:
     lost_classes = lazy_module("embedq.jobs.encoding.lost_classes", globals())
-    restoring = lazy_module("embedq.jobs.encoding.restoring", globals())
     type_tree = lazy_module("embedq.jobs.encoding.type_tree", globals())
 
 #: The maximum size of the JSON of a result.
 RESULT_BYTES_MAX: Final = 1 << 20
-#: The maximum size of a result with its marks and its trailer.
-_STORED_BYTES_MAX: Final = 8 << 20
 #: The result of a job whose exception a hook has suppressed. It is None for every annotation.
 NO_RESULT: Final = b"\tnull"
 _MISMATCH: Final = (
@@ -73,8 +77,8 @@ def _within_limits(json: bytes, trailer: Trailer | None) -> bytes:
     if len(json) > RESULT_BYTES_MAX and len(without_marks(json)) > RESULT_BYTES_MAX:
         return unstored(f"it is {len(json)} bytes; the limit is {RESULT_BYTES_MAX}")
     data = json if trailer is None else join(json, trailer)
-    if len(data) > _STORED_BYTES_MAX:
-        return unstored(f"it exceeds {_STORED_BYTES_MAX} bytes together with its types")
+    if len(data) > STORED_BYTES_MAX:
+        return unstored(f"it exceeds {STORED_BYTES_MAX} bytes together with its types")
     return data
 
 
@@ -98,7 +102,7 @@ def _encode_value(
     except RecursionError:
         raise InvalidPayload("the value is nested too deeply or contains itself") from None
     stored = _encode_loosely(writer, value, tree, what) if writer.is_typed else None
-    json, trailer = stored or (_encode_untyped(value, tree, json, what), Trailer(tree.root))
+    json, trailer = stored or (encode_untyped(value, tree, json, what), Trailer(tree.root))
     if writer.is_typed and stored is None:
         trailer.form = "classes" if tree.has_classes else "standard"
     if writer.is_typed or tree.has_classes or tree.has_named_tuples or tree.has_zones:
@@ -115,16 +119,33 @@ def _encode_value(
 
 def _encode_exactly(codec: ValueCodec, value: object, what: str) -> tuple[bytes, Trailer | None]:
     """Encode a value that the annotation restores, apart from its zones. Raises InvalidPayload."""
-    is_equal = False
+    json, types = codec.encode_zoned(value, what) or (_encode_checked(codec, value, what), None)
+    if codec.contents.has_unions and (members := _members(codec, value, json, types, what)):
+        types = members
+    elif not codec.contents.is_json:  # for a reader that does not have the annotation
+        types = type_tree.TypeTree(codec.decode_tree(json, types, what), "annotated").root
+    return json, None if types is None else Trailer(types)
+
+
+def _members(
+    codec: ValueCodec, value: object, json: bytes, zones: type_tree.Node, what: str
+) -> type_tree.Node:
+    """Return the whole tree of a value if a union would read another member without it."""
+    with suppress(Exception, SystemExit):  # validators are application code
+        if (whole := type_tree.TypeTree(value).root) is not None:
+            read = type_tree.TypeTree(codec.decode_tree(json, zones, what)).root
+            if whole != read != type_tree.TypeTree(codec.decode_tree(json, whole, what)).root:
+                return whole
+    return None
+
+
+def _encode_checked(codec: ValueCodec, value: object, what: str) -> bytes:
+    """A faster `codec.encode` for a value without zones."""
     with suppress(Exception):  # the slower check below reports the reason
         json = UNTYPED.encode(value, what, exact=False)
-        is_equal = bool(codec.decode(json, what) == value)
-    if not is_equal:  # the annotation may still convert it without loss
-        json = codec.encode(value, what)
-    types = codec.zones(value, json, what)
-    if not codec.contents.is_json:  # for a reader that does not have the annotation
-        types = type_tree.TypeTree(_restore(codec, json, types, what), "annotated").root
-    return json, None if types is None else Trailer(types)
+        if codec.decode(json, what) == value:
+            return json
+    return codec.encode(value, what)  # the annotation may still convert it without loss
 
 
 def _encode_loosely(
@@ -133,13 +154,13 @@ def _encode_loosely(
     """Encode a value that the annotation accepts if the tree restores its `Any` parts."""
     with suppress(Exception, SystemExit):  # validators are application code
         json = codec.encode(value, what, exact=False)
-        received = _restore(codec, json, tree.root, what)
+        received = codec.decode_tree(json, tree.root, what)
         if not tree.loses_zone(received):
             return json, Trailer(tree.root)
     return None
 
 
-def _encode_untyped(
+def encode_untyped(
     value: object, tree: type_tree.TypeTree, json: bytes | None, what: str
 ) -> bytes:
     """Encode a value as if there were no annotation. `json` is the usual form, if it is known."""
@@ -184,7 +205,7 @@ def _read(codec: ValueCodec, json: bytes, trailer: Trailer | None, what: str) ->
             is_marked = json.endswith(marked_json.MISMATCH_MARK)
             return _read_marked(codec, json, what) if is_marked else codec.decode(json, what)
         if trailer.form == "annotation":
-            return _restore(codec, json, trailer.types, what)
+            return codec.decode_tree(json, trailer.types, what)
         return _read_unannotated(codec, json, trailer, what)
     except InvalidPayload as error:
         if trailer is not None or json.endswith(marked_json.MISMATCH_MARK):
@@ -194,32 +215,23 @@ def _read(codec: ValueCodec, json: bytes, trailer: Trailer | None, what: str) ->
         raise InvalidPayload(f"cannot decode {what}: {error!r}") from error
 
 
-def _restore(codec: ValueCodec, json: bytes, types: object, what: str) -> Any:  # noqa: ANN401
-    value = codec.decode(json, what)
-    if isinstance(codec, DeferredCodec) and types is not None and not is_json(value):
-        codec = codec.resolved
-    try:
-        return value if types is None else restoring.restore(value, types, codec.annotation)
-    except ValueError as error:
-        raise InvalidPayload(f"cannot decode {what}: {error}") from None
-
-
 def _read_unannotated(codec: ValueCodec, json: bytes, trailer: Trailer, what: str) -> object:
     """Read a value whose JSON was written without its annotation, which may have changed since."""
     if isinstance(codec, DeferredCodec):  # the value need not match it
         with suppress(InvalidPayload):
             return _read_unannotated(codec.resolved, json, trailer, what)
     if not codec.is_typed:
-        return _restore(UNTYPED, json, trailer.types, what)
+        return UNTYPED.decode_tree(json, trailer.types, what)
     what += _MISMATCH
     if trailer.form == "standard":
-        return _annotated(codec, _restore(UNTYPED, json, trailer.types, what), what)
-    value = _restore(codec, json, trailer.types, what)
-    if is_json(value) and value == _restore(UNTYPED, json, trailer.types, what):
+        return _annotated(codec, UNTYPED.decode_tree(json, trailer.types, what), what)
+    value = codec.decode_tree(json, trailer.types, what)
+    if is_json(value) and value == UNTYPED.decode_tree(json, trailer.types, what):
         return value  # the annotation asks for the JSON form of the classes
     tree = type_tree.TypeTree(value)
-    has_same_types = _encode(tree.root) == _encode(trailer.types)
-    if has_same_types and _is_same_json(_encode_untyped(value, tree, None, what), json):
+    # A field that the application's serializer omits has its default, which can have any type.
+    has_same_types = tree.has_custom_fields or _encode(tree.root) == _encode(trailer.types)
+    if has_same_types and _is_same_json(encode_untyped(value, tree, None, what), json):
         return value
     raise InvalidPayload(f"cannot decode {what}: {_CHANGED}")
 

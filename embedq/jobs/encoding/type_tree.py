@@ -8,7 +8,7 @@ A node of the tree is one of the following. It names no class that a reader woul
 | A key of `LEAVES` | That type, which JSON stores as a string |
 | `["datetime" or "time", zone, fold, offset]` | See `zones.Zone`. The offset is in seconds. |
 | `["copy", leaf, base64]` | Bytes in a model, whose configuration selects their JSON form |
-| `["list", "tuple", "set" or "frozenset", items]` | The items of a set are sorted by their JSON |
+| `["list", "tuple", "set" or "frozenset", items]` | The items of a set are sorted by `sort_key` |
 | `["fields", [[key, node], ...]]` | A small dict with string keys |
 | `["record", [[field, node], ...]]` | A dataclass, struct or model |
 | `["dict", keys, values]` | Any other dict |
@@ -36,9 +36,10 @@ from uuid import UUID
 
 import msgspec
 
-from embedq.jobs.encoding.records import fields_of, is_model
+from embedq.jobs.encoding.records import custom_fields, fields_of, is_model
 from embedq.jobs.encoding.zones import NO_KEY, zone_of
 from embedq.payload import encode
+from embedq.support.pydantic_dump import without_marks
 
 Node = str | tuple[Any, ...] | None
 _Table = tuple[tuple[Node, ...], tuple[int, ...]]
@@ -79,15 +80,16 @@ class TypeTree:
         has_named_tuples: Whether it has an instance of a tuple subclass.
         needs_text_keys: Whether it must pass through `with_text_keys` before it is encoded.
         has_zones: Whether it has a datetime or time with a `zones.Zone`.
+        has_custom_fields: Whether it has a record that can hide a field. See `custom_fields`.
         moments: Its datetimes and times.
         enums: Its members of enums that differ from their JSON form.
     """
 
     def __init__(self, value: object, scope: Scope = "all") -> None:
         self._scope = scope
-        self._is_in_model = False
+        self._is_in_model = self._is_custom = False
         self.has_classes = self.has_named_tuples = self.needs_text_keys = False
-        self.has_zones = False
+        self.has_zones = self.has_custom_fields = False
         self.moments: list[datetime | time] = []
         self.enums: list[Enum] = []
         self.root = self._node(value)
@@ -128,7 +130,8 @@ class TypeTree:
             self.enums.append(value)
             return None
         if self._is_in_model and name in {"bytes", "bytearray"}:
-            return "copy", name, b64encode(value).decode()
+            # A copy would store what the application has hidden.
+            return None if self._is_custom else ("copy", name, b64encode(value).decode())
         return name
 
     def _collection(self, value: Collection[object]) -> Node:
@@ -148,7 +151,7 @@ class TypeTree:
             return _NO_NODES
         nodes = list(map(self._node, items))
         if isinstance(items, set | frozenset) and len(set(nodes)) > 1:
-            pairs = sorted(zip(map(json_of, items), nodes, strict=True), key=itemgetter(0))
+            pairs = sorted(zip(map(sort_key, items), nodes, strict=True), key=itemgetter(0))
             nodes = [node for _, node in pairs]
         return _table(nodes)
 
@@ -186,12 +189,18 @@ class TypeTree:
             ]
         )
 
-    def _record(self, value: object, fields: Mapping[str, object]) -> Node:
+    def _record(self, value: Any, fields: Mapping[str, object]) -> Node:  # noqa: ANN401
         self.has_classes = True
         outer = scope, is_in_model = self._scope, self._is_in_model
         self._scope = "all" if scope == "all" else "zones"
         self._is_in_model = is_in_model or is_model(value)
-        pairs = self._pairs(fields)
+        if self._is_custom or not (custom := custom_fields(value.__class__)):
+            pairs = self._pairs(fields)
+        else:
+            pairs = self._pairs({name: fields[name] for name in fields if name not in custom})
+            self._is_custom = self.has_custom_fields = True
+            pairs += self._pairs({name: fields[name] for name in fields if name in custom})
+            self._is_custom = False
         self._scope, self._is_in_model = outer
         return ("record", pairs) if pairs else None
 
@@ -220,7 +229,21 @@ def _table(nodes: Iterable[Node]) -> _Table:
 
 def json_of(value: object) -> bytes:
     """Return the JSON of a key or of an item of a set."""
-    return encode([value])[1][1:-1]
+    return without_marks(encode([value])[1][1:-1])
+
+
+def sort_key(item: object) -> tuple[bytes, bytes]:
+    """Order the items of a set by their JSON, whatever order the sets inside them have."""
+    data = json_of(item)
+    return _unordered(msgspec.json.decode(data)) if b"[" in data else data, data
+
+
+def _unordered(value: object) -> bytes:
+    if isinstance(value, dict):
+        value = [[key, item] for key, item in value.items()]
+    if isinstance(value, list):
+        return b"[%b]" % b",".join(sorted(map(_unordered, value)))
+    return msgspec.json.encode(value)
 
 
 def _key_texts(keys: Collection[object]) -> list[tuple[str, bool, int]]:

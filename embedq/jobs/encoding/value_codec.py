@@ -3,31 +3,43 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, partial
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.payload import JSON, decode, encode
+from embedq.payload import JSON, converter, decode, encode
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.roundtrip import MaskedSecretError, children, union_members
+from embedq.support.roundtrip import MaskedSecretError, children, differences, union_members
 
 if TYPE_CHECKING:
-    from embedq.jobs.encoding import contents, marked_json, restoring, type_tree, untyped
+    from embedq.jobs.encoding import (
+        contents,
+        marked_json,
+        restoring,
+        type_tree,
+        union_json,
+        untyped,
+        zoned_json,
+    )
 else:
     marked_json = lazy_module("embedq.jobs.encoding.marked_json", globals())
     contents = lazy_module("embedq.jobs.encoding.contents", globals())
     restoring = lazy_module("embedq.jobs.encoding.restoring", globals())
     type_tree = lazy_module("embedq.jobs.encoding.type_tree", globals())
+    union_json = lazy_module("embedq.jobs.encoding.union_json", globals())
     untyped = lazy_module("embedq.jobs.encoding.untyped", globals())
+    zoned_json = lazy_module("embedq.jobs.encoding.zoned_json", globals())
 
 _UNTYPED_HINT: Final = "use JSON values, or annotate the exact type, such as a dataclass"
 _SCALARS: Final = (int, bool, NoneType)
+_ZONE_NODE: Final = re.compile(rb'\["(?:date)?time",')
 _encode = msgspec.json.Encoder().encode
 
 Role = Literal["argument", "result", "step"]
@@ -72,25 +84,84 @@ class ValueCodec:
         """What the values of the annotation can contain."""
         return contents.Contents(self.annotation)
 
-    def zones(self, value: object, data: bytes, what: str) -> type_tree.Node:
-        """Return the type tree of the time zones that `data`, the JSON of `value`, lacks.
+    def encode_zoned(self, value: object, what: str) -> tuple[bytes, type_tree.Node] | None:
+        """Return the JSON of `value` and the type tree of its time zones, or None if it has none.
 
-        Raises InvalidPayload if the tree would not restore them.
+        Raises InvalidPayload if `decode_tree` would not restore the value from them.
         """
         if self._is_plain or not self.contents.has_times:
             return None
-        tree = type_tree.TypeTree(value, "zones")
+        try:
+            tree = type_tree.TypeTree(value, "zones")
+        except RecursionError:  # `encode` reports it
+            return None
         if tree.root is None:
             return None
-        reason = "a datetime would arrive without its time zone"
+        with suppress(InvalidPayload):
+            return self._verified(value, UNTYPED.encode(value, what, exact=False), tree, what)
+        # `encode` tries the other JSON forms of a model, and explains most refusals.
+        return self._verified(value, self.encode(value, what), tree, what)
+
+    def _verified(
+        self, value: object, data: bytes, tree: type_tree.TypeTree, what: str
+    ) -> tuple[bytes, type_tree.Node]:
         try:
-            received = restoring.restore(self.decode(data, what), tree.root)
-            if not tree.loses_zone(received):
-                return tree.root
-        except ValueError as error:
-            reason = str(error)
-        hint = "use ZoneInfo, in containers and classes of exactly the annotated types"
+            received, has_zones = self.construct(data, tree.root, what)
+            if not has_zones:
+                received = restoring.restore(received, tree.root, NoReturn, has_zones=False)
+                if tree.loses_zone(received):
+                    raise ValueError("a datetime would arrive without its time zone")  # noqa: TRY301
+            if (
+                error := next(differences(value, received, self.annotation, exact=True), None)
+            ) is None:
+                return data, tree.root
+            reason = f"{error} (at `{error.path}`)" if error.path else str(error)
+            hint = error.hint
+        except ValueError as failure:
+            reason = str(failure)
+            hint = "use ZoneInfo, in containers and classes of exactly the annotated types"
         raise InvalidPayload(f"cannot encode {what}: {reason}", hint=hint)
+
+    def decode_tree(
+        self, data: bytes | msgspec.Raw, tree: object, what: str, *, only_zones: bool = False
+    ) -> Any:  # noqa: ANN401
+        """Return the value in `data` with the types and zones of a tree. Raises InvalidPayload."""
+        if tree is None or (only_zones and not _has_zone(tree)):
+            return self.decode(data, what)
+        value, has_zones = self.construct(data, tree, what)
+        if has_zones and only_zones:
+            return value
+        annotation = NoReturn if only_zones else self._annotation_of(value)
+        try:
+            return restoring.restore(value, tree, annotation, has_zones=has_zones)
+        except ValueError as error:
+            raise InvalidPayload(f"cannot decode {what}: {error}") from error
+
+    def _annotation_of(self, _value: object, /) -> object:
+        """Return the annotation by which `decode` has made a value."""
+        return self.annotation
+
+    def construct(self, data: bytes | msgspec.Raw, tree: object, what: str) -> tuple[object, bool]:
+        """Decode `data`, and return whether its constructors have received all zones of a tree."""
+        if not self._is_plain and tree is not None:
+            # A validator can expect text, and `decode` reports invalid data.
+            if self.contents.has_unions:
+                with suppress(Exception):
+                    return self._edited(data, union_json.UnionJson(tree, self.annotation))
+            if self.contents.has_times and _has_zone(tree):
+                with suppress(Exception):
+                    return self._edited(data, zoned_json.ZonedJson(tree, self.annotation))
+        return self.decode(data, what), False
+
+    def _edited(
+        self, data: bytes | msgspec.Raw, editor: zoned_json.ZonedJson
+    ) -> tuple[object, bool]:
+        values = self._convert(b"[%b]" % data, lambda items: [editor.apply(items[0])])
+        return values[0], editor.is_complete
+
+    @cached_property
+    def _convert(self) -> Callable[[bytes, Callable[[Any], object]], Any]:
+        return converter(self._list_type)
 
     def is_instance(self, value: object) -> bool:
         """Return whether a value of standard types already has the annotated type."""
@@ -136,12 +207,9 @@ class ValueCodec:
         return values[0]
 
 
-def with_zones(value: object, zones: object, what: str) -> object:
-    """Apply the result of `ValueCodec.zones` to a decoded argument, or raise InvalidPayload."""
-    try:
-        return restoring.restore(value, zones)
-    except ValueError as error:
-        raise InvalidPayload(f"cannot decode {what}: {error}") from None
+def _has_zone(tree: object) -> bool:
+    """Return False if a type tree has no time zone."""
+    return _ZONE_NODE.search(_encode(tree)) is not None
 
 
 def _scalars(annotation: object) -> frozenset[type]:
@@ -194,16 +262,30 @@ class DeferredCodec(ValueCodec):
             return value
         return self.resolved.normalize(value)
 
-    def encode_argument(self, value: object, what: str) -> tuple[bytes, bool]:
-        """Return `value` as JSON, and whether it must be decoded by the annotation."""
+    def encode_argument(self, value: object, what: str) -> tuple[bytes, type_tree.Node, bool]:
+        """Return the JSON and the zones of `value`, and whether the annotation must decode it."""
         if is_json(value):
-            return UNTYPED.encode(value, what), False
+            return UNTYPED.encode(value, what), None, False
+        codec = self.resolved
         try:
-            return self.resolved.encode(value, what), True
+            data, zones = codec.encode_zoned(value, what) or (codec.encode(value, what), None)
         except InvalidPayload:
             with suppress(InvalidPayload):
-                return UNTYPED.encode(value, what), False
+                return UNTYPED.encode(value, what), None, False
             raise
+        return data, zones, True
+
+    def _annotation_of(self, value: object, /) -> object:
+        return Any if is_json(value) else self.resolved.annotation
+
+    def construct(self, data: bytes | msgspec.Raw, tree: object, what: str) -> tuple[object, bool]:
+        """See `ValueCodec.construct`."""
+        if tree is not None:
+            with suppress(InvalidPayload):
+                value, has_zones = self.resolved.construct(data, tree, what)
+                if not is_json(value):
+                    return value, has_zones
+        return self.decode(data, what), False
 
     def decode(self, data: bytes | msgspec.Raw, what: str) -> Any:  # noqa: ANN401
         """Decode by the annotation if that converts something, and otherwise as plain JSON."""

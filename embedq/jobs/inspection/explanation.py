@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 IN_OUTBOX: Final = "The call is in the application's outbox, and no relay has moved it yet."
 _TIMED: Final = frozenset({"due", "retry", "step_retry", "wait"})
+_TIMED_OUT: Final = "has exceeded its timeout, and keeps its keys until its function returns"
 _NAME_CHARS: Final = 100
 _WAITS_SHOWN: Final = 5
 #: The generations of children whose reasons are included.
@@ -67,7 +68,10 @@ def explain(
     """
     if record.state == "running":
         with suppress(Exception), view.optional_host() as host:
-            if host is not None and (found := host.admin.job_blockers(record.seq)) and found.task:
+            found = None if host is None else host.admin.job_blockers(record.seq)
+            if found is not None and found.has_timed_out:
+                return [f"The job {_TIMED_OUT}."]
+            if found is not None and found.task:
                 return [f"The job has an open wait, and task {found.task} keeps it in memory."]
     if not is_waiting(record):
         return []
@@ -232,6 +236,8 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
         ],
         "store_stopped": ["the database has stopped after an error, which `embedq doctor` shows"],
     }
+    if blocker.has_timed_out:
+        return [*clauses[blocker.kind], f" (that job {_TIMED_OUT})"]
     return clauses[blocker.kind]
 
 

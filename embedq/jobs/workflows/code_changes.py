@@ -17,6 +17,7 @@ from embedq.jobs.workflows.code_digest import (
     PYTHON,
     digest,
     function_digest,
+    live_digests,
     loaded_digests,
     wrapped_functions,
 )
@@ -77,7 +78,7 @@ class CodeRecord:
             if id(code) not in self._seen:
                 found = self._describe(frame)
                 self._seen[id(code)] = (code, [found, *self._aliases(frame, frames)])
-                if self._replaces_stored(found):
+                if self._replaces_stored(found, frame):
                     self.is_changed, self.has_other_entries, self.is_current = True, True, False
             is_stored = is_stored and self._seen[id(code)][1][0] in self._stored
         return is_stored
@@ -113,17 +114,23 @@ class CodeRecord:
             if (found := self._look_up(module, name, digest(code))) is not None:
                 yield found
 
-    def _replaces_stored(self, found: CodeDigest) -> bool:
+    def _replaces_stored(self, found: CodeDigest, frame: FrameType) -> bool:
         """Return whether a caller has the name of a stored function, but other code."""
-        if found.name.rpartition(".")[2] in _ANONYMOUS:
-            return False
         digests = {
             each.digest
             for each in list(self._stored)
             if each.name == found.name
             and (each.module == found.module or self._namespace(each.module) is None)
         }
-        return bool(digests) and found.digest not in digests
+        if not digests or found.digest in digests:
+            return False
+        if found.name.rpartition(".")[2] not in _ANONYMOUS:
+            return True
+        if "<locals>" in found.name:  # the digest of its outer function includes it
+            return False
+        digests.difference_update(each.digest for each in self._all_seen())
+        live = live_digests(frame.f_globals, found.name) if digests else set()
+        return found.digest in live and not digests <= live  # `gc.freeze` hides all of them
 
     def _all_seen(self) -> list[CodeDigest]:
         return [*dict.fromkeys(each for _, found in list(self._seen.values()) for each in found)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import gc
 import re
 import sys
 from bisect import bisect_left
@@ -119,6 +120,13 @@ def loaded_digests(namespace: Mapping[str, Any], qualname: str) -> dict[str, str
         for code, function in zip_longest(codes, functions)
         if code.co_qualname == qualname
     }
+
+
+def live_digests(namespace: Mapping[str, Any], qualname: str) -> set[str]:
+    """Return both digests of each function of a module that has a name. It searches the heap."""
+    functions = [each for each in gc.get_referrers(namespace) if type(each) is FunctionType]
+    named = [each for each in functions if each.__code__.co_qualname == qualname]
+    return {*map(function_digest, named), *(digest(each.__code__) for each in named)}
 
 
 def _member(value: object, name: str) -> tuple[type | None, object]:

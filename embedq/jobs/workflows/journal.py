@@ -453,10 +453,12 @@ class Journal:
         """Store the names of the steps that a failing attempt has started and not finished."""
         if not (self._has_entries or self.has_grown or self._patches):
             return  # changed code has nothing to contradict
-        unfinished = dict.fromkeys(self.unfinished.copy(), False)
+        unfinished: dict[str, str | bool] = dict.fromkeys(self.unfinished.copy(), False)
+        predecessors = self.resumed.predecessors
         for each in self.failures:
             if each.name in unfinished and each.number:
-                unfinished[each.name] = not (each.is_handled or each.is_cancellation)
+                has_stopped = not (each.is_handled or each.is_cancellation)
+                unfinished[each.name] = has_stopped and predecessors.get(each.name, True)
         code = self.code.unsaved() or StoredCode()
         final = [each.name for each in reopened if each.is_handled]
         if final or not unfinished.items() <= self.state.code.unfinished.items():
@@ -469,7 +471,10 @@ class Journal:
         """Return whether a step runs again, after which no run of its caller has continued."""
         code = self.state.code
         is_replayed = name in self.results or bool(self.errors.get(name))
-        return code.unfinished.get(name, False) and not (is_replayed or name in code.reopened)
+        stop = code.unfinished.get(name, False)
+        # Changed code that skips the preceding step can still reach it under another name.
+        is_in_order = stop is True or stop in self._used or stop in self.left
+        return is_in_order and not (is_replayed or name in code.reopened)
 
     def has_got_further(self, enclosing: Container[str]) -> bool:
         """Return whether an earlier run has continued beyond the caller's position."""

@@ -32,8 +32,10 @@ from embedq.support.locks import new_lock
 if TYPE_CHECKING:
     from asyncio import Task
 
+    from embedq.jobs.workflows import handovers
     from embedq.support import awaiting
 else:
+    handovers = lazy_module("embedq.jobs.workflows.handovers", globals())
     awaiting = lazy_module("embedq.support.awaiting", globals())
 
 
@@ -62,6 +64,8 @@ class _Receipt:
     awaiters: list[Task[Any]] | None = None
     #: Whether any code has joined the owner's thread, or read the outcome of its executor call.
     is_read: bool = False
+    #: The queues that its code writes. It keeps their ids in use.
+    queues: list[object] = field(default_factory=list)
     #: Its keys in `Receipts._index`.
     keys: list[object] = field(default_factory=list)
 
@@ -77,6 +81,15 @@ class _Receipt:
         if is_asyncio_future(owner):
             return not any(map(awaiting.is_unseen, (owner, *(self.awaiters or ()))))
         return self.is_read or type(owner).exception(owner) is None
+
+    def has_propagated(self) -> bool:
+        """Return whether the owner is a task or an executor call that has raised an exception."""
+        owner = self.owner
+        if owner is None or isinstance(owner, threading.Thread) or not owner.done():
+            return False
+        if is_asyncio_future(owner):
+            return awaiting.unretrieved_exception(owner) is not None
+        return type(owner).exception(owner) is not None
 
 
 #: The key of the receipts that the job's own thread or task has, or has read.
@@ -113,6 +126,10 @@ class Receipts:
             return
         self._file(receipt, ("owner", id(owner)))
         self._file(receipt, ("error", error_identity(failure.error)))
+        receipt.queues = handovers.written(caller.frames + caller.outer_frames)
+        for each in receipt.queues:
+            self._file(receipt, ("queue", id(each)))
+            self._file(receipt, "queue")
         if not caller.is_thread:  # a pool's thread can keep its context for the next call
             self._mark(receipt, is_own=True)
         if owner is None:
@@ -193,6 +210,38 @@ class Receipts:
         # The first step on a new event loop continues the code that runs that loop.
         found = [*self._related(caller), *(self._related(runner) if runner else ())]
         return [e.failure for e in found if e.failure.name not in names and self._close(e)]
+
+    def handed_over(self, caller: Caller, names: set[str]) -> list[Failure]:
+        """Return the failures that the caller may have read from a queue, and that are not final.
+
+        Reading a queue cannot be observed, so a receipt remains open unless the caller has its
+        exception in a variable.
+        """
+        if "queue" not in self._index:
+            return []
+        found: list[_Receipt] = []
+        first_step = self._first_steps.get(caller.owner, 0) if caller.owner is not None else 0
+        for frames, before in ((caller.frames, sys.maxsize), (caller.outer_frames, first_step)):
+            for queue in handovers.read(frames):
+                found += (e for e in self._filed(("queue", id(queue))) if e.number < before)
+        found = [e for e in dict.fromkeys(found) if e.failure.name not in names]
+        held = {id(value) for frame in caller.frames for value in list(frame.f_locals.values())}
+        certain = [e for e in found if id(e.failure.error) in held and self._close(e)]
+        final = (e.failure for e in found if e in certain or not e.has_propagated())
+        return [each for each in final if not each.is_handled]
+
+    def not_handed_over(self, error: BaseException) -> list[Failure]:
+        """Return the failures from `handed_over` that the end of an attempt shows to be open.
+
+        Their writer has raised an exception, or they are the cause of the job's `error`.
+        """
+        causes = set(map(error_identity, related_errors(error, context=True)))
+        return [
+            each.failure
+            for each in self._filed("queue")
+            if each.failure.is_handled
+            and (each.has_propagated() or error_identity(each.failure.error) in causes)
+        ]
 
     def _related(self, caller: Caller) -> Iterator[_Receipt]:
         owner = caller.owner

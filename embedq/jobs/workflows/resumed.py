@@ -1,7 +1,8 @@
 """The tasks and threads that have returned to the step whose failure had stopped them.
 
 Any further step of such a caller would have made that failure final. Since it is not final, no
-earlier run has started the caller's further steps, and they cannot repeat an effect.
+earlier run has started the caller's further steps, and they cannot repeat an effect. That ends
+when the caller replays a finished step, because it has then taken over the work of another one.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Container
 from contextvars import ContextVar
 from functools import partial
-from typing import Final
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from embedq.jobs.workflows.callers import Caller, Callers, run_in_contexts
 
@@ -22,8 +24,18 @@ class ResumedCallers:
 
     def __init__(self, callers: Callers) -> None:
         self._callers, self._run = callers, object()
-        #: The step at which each owner has resumed its work.
-        self.steps: dict[object, str] = {}
+        #: The step at which each owner has resumed its work, or None if that is over.
+        self.steps: dict[object, str | None] = {}
+        self._latest: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+        #: The step or wait that the same task or thread has started before each one.
+        self.predecessors: dict[str, str] = {}
+
+    def note_start(self, caller: Caller, name: str) -> None:
+        """Record that a caller starts a step or wait."""
+        owner = self if caller.owner is None else caller.owner
+        if (latest := self._latest.get(owner, name)) != name:
+            self.predecessors[name] = latest
+        self._latest[owner] = name
 
     def add(self, caller: Caller, name: str) -> None:
         """Record that a caller starts the step that had stopped it."""
@@ -32,6 +44,12 @@ class ResumedCallers:
         if not caller.is_thread:  # a pool's thread can keep its context for the next call
             mark()
         self._callers.with_awaiters(caller, partial(run_in_contexts, function=mark))
+
+    def discard(self, caller: Caller) -> None:
+        """Record that a caller replays a step, as a worker that has taken its next item does."""
+        self.steps[caller.owner] = None
+        if not caller.is_thread:
+            _RESUMED.set(None)
 
     def includes(self, caller: Caller, enclosing: Container[str]) -> bool:
         """Return whether a caller has got past such a step. The steps inside it may have run."""

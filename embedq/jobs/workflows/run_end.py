@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from typing import Literal
 
 from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Opening
 from embedq.decisions import Reject
-from embedq.errors import EmbedqError, QueueNotFound, StaleLease, UsageError
+from embedq.errors import EmbedqError, JobFailed, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import (
     call_store,
     check_drain,
@@ -16,7 +17,9 @@ from embedq.jobs.attempt import (
     store_supervised_progress,
     write_fenced,
 )
-from embedq.jobs.workflows.failures import among, nearest, requested
+from embedq.jobs.workflows.concurrency import can_finish
+from embedq.jobs.workflows.failing import pauses_for_steps
+from embedq.jobs.workflows.failures import among, nearest, related_errors, requested
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.replay import save_suspension
 from embedq.jobs.workflows.waits import Continuation, JobSuspended, Waits
@@ -40,7 +43,9 @@ def fail(waits: Waits, error: Exception) -> None:
     Raises:
         Reject: A retry would raise the same exception, or exceed the attempts of the job.
     """
-    waits.has_failed, journal = True, waits.loaded
+    for seconds in pauses_for_steps(waits, error, filter(can_finish, list(waits.running))):
+        time.sleep(seconds)
+    journal = waits.loaded
     if journal is not None and _fail_with_journal(waits, journal, error):
         return
     if waits.is_permanent(error) and not isinstance(error, Reject):
@@ -52,7 +57,9 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> bool
     with suppress(EmbedqError):  # the attempt must fail with its own exception
         journal.save_observations()
     delivery, causes = waits.delivery, journal.causes(error)
-    asked = journal.reopenable(requested(journal.failures, error))
+    asked = requested(journal.failures, error)
+    asked += [each for each in journal.receipts.not_handed_over(error) if each not in asked]
+    asked = journal.reopenable(asked)
     others = [each for each in causes if each not in asked]
     diverged = next((each for each in others if journal.has_diverged(each, waits.used)), None)
     open_causes = [each for each in causes if each.kind == "caught" and not each.is_handled]
@@ -97,7 +104,15 @@ def _final_error(name: str, error: BaseException) -> PermanentFailure:
 
 def _permanent(error: BaseException) -> PermanentFailure:
     error = reported_error(error)
-    failure = PermanentFailure(f"every attempt would raise {type(error).__name__}")
+    reason = f"every attempt would raise {type(error).__name__}"
+    # The reason names the child, because the stored errors of nested children are truncated.
+    children = (x.details.get("id") for x in related_errors(error) if isinstance(x, JobFailed))
+    if child := next(children, None):
+        reason += (
+            f"; read the error of job {child}, and if it asks for an option of redrive, "
+            "first redrive that job with it"
+        )
+    failure = PermanentFailure(reason)
     failure.__cause__ = error
     return failure
 

@@ -45,13 +45,18 @@ class Start:
         caller = journal.callers.current()
         self._is_thread = caller.is_thread
         if not is_sleep:
-            journal.note_handled(journal.receipts.take(caller, {name, *enclosing}))
+            names = {name, *enclosing}
+            journal.note_handled(journal.receipts.take(caller, names))
+            journal.note_handled(journal.receipts.handed_over(caller, names))
         _note_code(waits, caller)
+        journal.resumed.note_start(caller, name)
         self._is_resumed = False
         if not journal.code.is_current:
             self._is_resumed = journal.resumed.includes(caller, enclosing)
             if journal.has_stopped_at(name):
                 journal.resumed.add(caller, name)
+            elif self._is_resumed and name in journal.results:
+                journal.resumed.discard(caller)
         #: Whether the caller must call `check`, because other code may have written the journal.
         self.needs_check = not (journal.code.is_current or journal.has_entry(name))
 

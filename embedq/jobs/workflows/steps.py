@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
+from embedq.broker.dispositions import release_for
 from embedq.broker.redaction import safe_redactor
 from embedq.clock import to_ms
 from embedq.decisions import Reject, Retry
@@ -24,6 +25,7 @@ from embedq.jobs.attempt import (
     has_seen_drain,
     record_step_error,
     write_fenced,
+    write_leased,
 )
 from embedq.jobs.encoding.step_codecs import step_codec
 from embedq.jobs.encoding.values import ValueCodec
@@ -36,6 +38,7 @@ from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError, StepErrorState
 from embedq.support.humanize import truncate
 from embedq.support.printable import escape_controls
+from embedq.workers.exit_refusals import is_exit_refusal
 from embedq.workers.outcomes import PermanentFailure, check_delay, describe_error, reported_error
 
 _log = logging.getLogger("embedq.jobs")
@@ -107,6 +110,7 @@ class StepCall:
         self._retrying: StepError | None = None
         #: When the next attempt is due, if a backoff precedes it.
         self._due: int | None = None
+        self._backoffs = 0
         self._is_in_history = False
         #: The monotonic time at which the latest call of the function began.
         self._started = 0.0
@@ -268,12 +272,14 @@ class StepCall:
         """Continue in the same run after a backoff. Return whether a cancellation prevents it."""
         journal, due = self._waits.journal, self._due or 0
         check_running(self._delivery)
-        attempts = self._retrying.attempts if self._retrying else 0
+        self._backoffs += 1  # unlike the attempts, this includes the failures of the store
+        attempts = max(self._backoffs, self._retrying.attempts if self._retrying else 0)
         if self._running.outer and attempts >= _VIRTUAL_ATTEMPTS and self._waits.has_virtual_clock:
             error = UsageError(
                 f"step {self._name!r} has failed {attempts} times inside another step, where the "
                 "sandbox skips its backoff",
-                hint="give its retry policy a limit, or call it outside the other step",
+                hint="give its retry policy a limit, stop its storage errors, or call it outside "
+                "the other step",
             )
             self._waits.refuse(error)
         if not journal.is_cleanup_requested():
@@ -311,13 +317,15 @@ class StepCall:
     def _judge(self, error: Exception) -> StepError | None:
         """Return the entry for an error of the function, or None if it needs none."""
         waits, journal, delivery = self._waits, self._waits.journal, self._delivery
-        if isinstance(error, PermanentFailure):
-            return None  # it ends the job, and says nothing about the step
+        if isinstance(error, PermanentFailure) or is_exit_refusal(error):
+            return None  # it ends the job or the run, and says nothing about the step
         journal.discard_nested_errors(self._running)
         if waits.is_cancellation(error):  # the compensation must not run the step again
             return self._interruption()
         earlier, number, now = self._retrying, self._error_number(), journal.now_ms()
-        if self._policy is None:
+        # The job must not handle a failure of the store, which its next step would make final.
+        release = None if delivery.lease.has_start_marker else release_for(error)
+        if self._policy is None and release is None:
             return StepError(self._name, number, "caught", b"")
         # A shutdown or timeout may have caused the error. A suspension would repeat an outer step.
         if self._running.outer:
@@ -327,7 +335,13 @@ class StepCall:
         attempts, since = (
             (1, now) if earlier is None else (earlier.attempts + 1, earlier.first_failed)
         )
-        delay = self._delay(self._policy, error, attempts, (now - since) / 1000)
+        delay: float | None
+        if release is not None:
+            attempts -= 1  # a failure of the store uses no attempt
+            delay = release.delay_s
+        else:
+            assert self._policy is not None  # noqa: S101
+            delay = self._delay(self._policy, error, attempts, (now - since) / 1000)
         state: StepErrorState = "final" if delay is None else "retrying"
         return StepError(self._name, number, state, b"", attempts, since, now + to_ms(delay or 0))
 
@@ -433,7 +447,7 @@ class StepCall:
         record, save = self._waits.journal.code, backend.admin.job_save_step
         parent, code = self._running.parent, record.unsaved()
         try:
-            write_fenced(delivery, save, self._name, result, run_ms, turn, parent, code)
+            write_leased(delivery, save, self._name, result, run_ms, turn, parent, code)
         except StaleLease:
             if self._waits.has_failed or delivery.cancelled.requested == "timeout":
                 continuations = self._waits.journal.state.continuations

@@ -183,7 +183,9 @@ class ThreadStepCall(StepCall):
         if call is not None and self._is_ordered:
             call.backoff, limit = (self._running, due), min(seconds, turns.UNREACHED_S)
             waits.on_change()
-            for pause in pauses_until(lambda: bool(waits.ending) or call.future.done(), limit):
+            for pause in pauses_until(
+                lambda: bool(waits.ending) or waits.has_failed or call.future.done(), limit
+            ):
                 time.sleep(pause)
             call.backoff = None
             waits.check_active()

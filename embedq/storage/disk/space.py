@@ -1,7 +1,8 @@
 """Monitor free disk space and reserve some for acks.
 
-Even a delete needs space in the WAL. Puts are therefore refused below a watermark, and a
-preallocated ballast file is deleted if the disk fills up anyway.
+Even a delete needs space in the WAL. New input is therefore refused below a watermark. Running
+work may use most of that reserve, so that a backlog can drain. A preallocated ballast file is
+deleted if the disk fills up anyway.
 """
 
 import errno
@@ -14,6 +15,7 @@ from embedq.errors import InvalidOption, StoreFull
 from embedq.platform.files import free_bytes, open_descriptor, preallocate, write_at
 from embedq.platform.permissions import restore_owner_access
 from embedq.platform.retry import remove_file
+from embedq.storage.database import Connection
 from embedq.storage.disk.files import PRIVATE_MODE, DatabaseFiles, translate_os_error
 from embedq.support.locks import new_lock
 
@@ -26,6 +28,18 @@ _OPEN_BYTES: Final = 256 * 1024
 #: Free space counts as ample above this multiple of the watermark.
 _AMPLE_FACTOR: Final = 4
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+
+
+def free_page_bytes(db: Connection) -> int:
+    """Return the size of the pages that a SQLite file reuses before it grows."""
+    (pages,) = db.execute("PRAGMA freelist_count").fetchone()
+    (page_size,) = db.execute("PRAGMA page_size").fetchone()
+    return int(pages * page_size)
+
+
+def minimum_bytes(watermark_bytes: int) -> int:
+    """Return the part of the reserve that no put may use, because acks and the WAL need it."""
+    return watermark_bytes // 8
 
 
 class DiskSpace:
@@ -58,6 +72,8 @@ class DiskSpace:
         self._path = files.path
         self._ballast_path = files.ballast_path
         self._watermark = watermark_bytes
+        self._minimum = minimum_bytes(watermark_bytes)
+        self._has_reserve = True
         self._ballast = ballast_bytes
         self._measure = measure
         self._lock = new_lock()
@@ -73,32 +89,39 @@ class DiskSpace:
         # 25% hysteresis keeps the state from flapping.
         return self._watermark + self._watermark // 4
 
-    def refresh(self) -> None:
+    def refresh(self, reusable_bytes: Callable[[], int] = int) -> None:
         """Measure free space, update `low`, and recreate the ballast if there is enough space.
+
+        `reusable_bytes` returns the size of the database's free pages. They count as free space,
+        unless the disk itself has less than the minimum, which the WAL needs.
 
         Raises StoreFailed if a system call fails.
         """
         with self._lock:
             try:
-                self.free = self._measure(os.fspath(self._path.parent))
+                self.free = on_disk = self._measure(os.fspath(self._path.parent))
+                self.ample = on_disk > _AMPLE_FACTOR * self._watermark + self._ballast
+                # The space of a deleted ballast is meant for acks.
+                self._has_reserve = on_disk >= self._minimum + self._exhausted * 2 * self._ballast
+                if self._has_reserve and not self.ample:
+                    self.free += reusable_bytes()
                 if self.free > 2 * self._watermark + self._ballast and self._ensure_ballast():
                     self._exhausted = False
             except OSError as error:
                 raise translate_os_error(self._path, "check free disk space", error) from error
-            self.ample = self.free > _AMPLE_FACTOR * self._watermark + self._ballast
             if self._exhausted or self.free < self._watermark:
                 self.low = True
             elif self.free >= self.resume_bytes:
                 self.low = False
 
-    def check(self) -> None:
-        """Raise StoreFull while puts are refused, with the sizes of the last `refresh`."""
-        if not self.low:
+    def check(self, *, uses_reserve: bool = False) -> None:
+        """Raise StoreFull while such puts are refused, with the sizes of the last `refresh`."""
+        if not self.low or (uses_reserve and self._has_reserve):
             return
         state = "was full" if self._exhausted else f"has {_mib(self.free)} free"
         raise StoreFull(
             f"database {self._path}: the disk {state} and {_mib(self._watermark)} is reserved for "
-            "acks, so puts are refused",
+            "running work and acks, so puts are refused",
             hint=(
                 f"free disk space (puts resume automatically at {_mib(self.resume_bytes)}), "
                 "or lower disk_watermark_bytes"
@@ -115,7 +138,7 @@ class DiskSpace:
         """
         with self._lock:
             self.low = self._exhausted = True
-            self.ample = False
+            self.ample = self._has_reserve = False
             try:
                 remove_file(self._ballast_path)
             except FileNotFoundError:

@@ -11,6 +11,7 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.dead_letters import (
     AddDeadLetters,
     Expire,
+    ExpireWithoutGroup,
     MoveToDead,
     NewDeadLetter,
     PurgeDead,
@@ -22,6 +23,7 @@ from embedq.storage.ops.deliveries import (
     Redelivery,
     Reissue,
     Release,
+    ReleaseUntil,
     Start,
     ToTail,
     execute_acks,

@@ -24,10 +24,27 @@ from embedq.storage.dialect import (
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
-from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET, delete_messages, delete_settled
+from embedq.storage.ops.messages import (
+    DEDUP_FIND,
+    DEDUP_SET,
+    Cancel,
+    delete_messages,
+    delete_settled,
+)
 from embedq.storage.ops.reopening import redrive_journal, redrive_parents, repeat_steps
+from embedq.storage.ops.schedules import add_run
 from embedq.storage.read import jobs as job_queries, queries
-from embedq.storage.rows import EXCLUDED, REDRIVEN_FROM, DeadRow, DeliveryRow, Row, Stored
+from embedq.storage.rows import (
+    CANCELLED_HEADER,
+    EXCLUDED,
+    NO_GROUP,
+    REDRIVEN_FROM,
+    SCHEDULE_HEADER,
+    DeadRow,
+    DeliveryRow,
+    Row,
+    Stored,
+)
 
 _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 _decode_attempts = msgspec.msgpack.Decoder(list[AttemptRecord]).decode
@@ -176,6 +193,36 @@ class Expire(Op, msgspec.Struct):
         closing = tx.closing_of(self.group)
         tx.execute(_SETTLE_EXPIRED, {**values, "epoch": tx.epoch, "closing": closing})
         return delete_settled(tx, seqs) if closing is None else 0
+
+
+class ExpireWithoutGroup(Op, msgspec.Struct):
+    """Delete stored messages of a queue that has no group, and dead-letter up to `limit` of them.
+
+    Those up to the seq of `RecordHandled` get no dead letter. Result: `moved`, the seqs of the new
+    dead letters; `excess`, the number of messages that got none because of the limit.
+    """
+
+    queue: int
+    seqs: list[int]
+    ended: int
+    detail: str
+    limit: int
+    moved: list[int] = msgspec.field(default_factory=list)
+    excess: int = 0
+
+    def execute(self, tx: Transaction) -> None:
+        (handled,) = tx.execute(sql.META_GET, (f"{sql.HANDLED}{self.queue}",)).fetchone() or (0,)
+        waiting = sorted(seq for seq in self.seqs if seq > int(handled))
+        self.moved = waiting[: self.limit]
+        self.excess = len(waiting) - len(self.moved)
+        values = {
+            "grp": NO_GROUP,
+            "seqs": str(self.moved),
+            "now": self.ended,
+            "detail": self.detail,
+        }
+        tx.execute(_ADD_EXPIRED, {**values, "attempts": msgspec.msgpack.encode([])})
+        Cancel(self.queue, self.seqs).execute(tx)
 
 
 def _dead_letter_values(
@@ -390,6 +437,7 @@ class Redrive(Op, msgspec.Struct):
         """Insert the new message and return its seq."""
         body = letter.body if self.body is None else self.body
         headers = {} if letter.headers is None else _decode_headers(letter.headers)
+        headers.pop(CANCELLED_HEADER, None)
         if self.outdated_header is not None:
             headers.pop(self.outdated_header, None)
         encoded = msgspec.msgpack.encode(headers | {REDRIVEN_FROM: origin})
@@ -420,6 +468,8 @@ class Redrive(Op, msgspec.Struct):
                 tx.connection, letter, seq, self.reopen, accepts_changes=self.accepts_changes
             )
             repeat_steps(tx.connection, seq, self.repeat)
+            if letter.headers and (name := _decode_headers(letter.headers).get(SCHEDULE_HEADER)):
+                add_run(tx, name, seq, self.put_at)
 
 
 class PurgeDead(Op, msgspec.Struct):

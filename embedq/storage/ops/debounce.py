@@ -12,7 +12,7 @@ from embedq.ids import OUTBOX_ID_HEADER
 from embedq.storage.database import Connection
 from embedq.storage.dialect import exists, lookup
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.read.jobs import JOB_GROUP, NEWER, is_pending
+from embedq.storage.read.jobs import JOB_GROUP, NEWER, enqueuing_holder, is_pending
 from embedq.storage.read.scan import DEBOUNCED, JOURNAL_TABLES
 from embedq.storage.rows import Row
 from embedq.storage.statements import is_in
@@ -117,7 +117,9 @@ class UnlinkCall(Op, msgspec.Struct):
 
 
 def precedes(db: Connection, older: int, newer: int) -> bool:
-    """Return whether `newer` is a debounced call that must follow `older`."""
+    """Return whether `newer` has the unique key of `older` and must follow it."""
+    if enqueuing_holder(db, newer) == older:
+        return True
     rows = db.execute("SELECT seq,key FROM job_key WHERE seq IN (?,?)", (older, newer))
     keys = dict(rows.fetchall())
     link = keys.get(older, "")
@@ -128,6 +130,8 @@ def precedes(db: Connection, older: int, newer: int) -> bool:
 
 def can_supersede(db: Connection, newer: int, older: int, now: int) -> bool:
     """Return whether `older` waits for a retry and has stored nothing that it would use."""
+    if enqueuing_holder(db, newer) == older:  # `newer` continues its work instead of replacing it
+        return False
     headers = db.execute(_IN_BACKOFF, (newer, older, now)).fetchone()
     return headers is not None and _is_newer(*headers)
 

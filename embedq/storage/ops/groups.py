@@ -8,7 +8,7 @@ from dataclasses import replace
 import msgspec
 
 from embedq.lifecycle import FINAL
-from embedq.storage import dialect, statements as sql
+from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NO_LIMIT, NOT_INDEXED, RETURNING_ID, among
 from embedq.storage.ops.base import Op, Transaction
@@ -16,12 +16,30 @@ from embedq.storage.read.ranges import Range, count_within, delivered
 from embedq.storage.rows import EXCLUDED, GroupRow
 
 GROUP_ADD = f"INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?){RETURNING_ID}"
+_IN_SPAN = f"FROM msg {NOT_INDEXED} WHERE seq>:after AND seq<=:upto AND queue=:queue"
+_FIRST_AWAITED = f"SELECT seq {_IN_SPAN} AND {sql.AWAITED} ORDER BY seq LIMIT 1"
+_LAST_SETTLED = (
+    f"SELECT seq {_IN_SPAN} AND (seq<=:floor OR {sql.settled_by(':grp')}) "
+    "ORDER BY seq DESC LIMIT 1"
+)
+_EXCLUDE_SETTLED = (
+    "INSERT INTO delivery(seq,grp,attempt,epoch,counter,started,ended,outcome) "
+    f"SELECT seq,:grp,0,:epoch,0,put_at,put_at,{EXCLUDED:d} {_IN_SPAN} "
+    f"AND NOT {sql.awaited('g.id<>:grp')}"
+)
+#: The number of names of removed groups that are recorded for each queue.
+REMOVED_NAMES_KEPT = 1000
+_FORGET_OLD_NAMES = (
+    "DELETE FROM meta WHERE key>:low AND key<:high AND value<=(SELECT value FROM meta "
+    f"WHERE key>:low AND key<:high ORDER BY value DESC LIMIT 1 OFFSET {REMOVED_NAMES_KEPT})"
+)
 
 
 class DeclareGroup(Op, msgspec.Struct):
     """Create a group that starts after seq `floor`, unless it exists. Result: `row`.
 
-    `marks` has the values of the new group's `meta` keys, by prefix.
+    `marks` has the values of the new group's `meta` keys, by prefix. With `only_unsettled`, the
+    group also skips the later messages that every other consumer group has settled.
     """
 
     queue: int
@@ -30,6 +48,7 @@ class DeclareGroup(Op, msgspec.Struct):
     row: GroupRow | None = None
     spans: Sequence[Range] = ((0, 1 << 62),)  # contain all messages of the queue
     marks: dict[str, int] = {}
+    only_unsettled: bool = False
 
     def execute(self, tx: Transaction) -> None:
         row = tx.catalogue.find_group(self.queue, self.name)
@@ -39,12 +58,81 @@ class DeclareGroup(Op, msgspec.Struct):
         settled = count_within(tx.connection, self.queue, self.spans, 0, self.floor)
         id_ = tx.execute(GROUP_ADD, (self.queue, self.name, self.floor, settled)).lastrowid
         assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+        if self.only_unsettled:
+            settled += self._exclude_settled(tx, id_)
+        tx.execute(sql.META_DELETE, (_removal_key(self.queue, self.name),))
         row = GroupRow(id_, self.queue, self.name, self.floor, settled)
         self.row = replace(row)
         tx.catalogue.add_group(row)
         tx.workflows.note_ended_between(self.queue, 0, self.floor)
         for prefix, value in self.marks.items():
             MarkGroup(id_, prefix, value).execute(tx)
+
+    def _exclude_settled(self, tx: Transaction, group: int) -> int:
+        values = {"queue": self.queue, "grp": group, "epoch": tx.epoch}
+        windows = [{"after": max(low, self.floor), "upto": high} for low, high in self.spans]
+        return sum(tx.execute(_EXCLUDE_SETTLED, values | each).rowcount for each in windows)
+
+
+def first_awaited(db: Connection, queue: int, spans: Sequence[Range]) -> int | None:
+    """Return the first seq in `spans` that a consumer group has not settled, or None."""
+    for low, high in spans:
+        values = {"after": low, "upto": high, "queue": queue}
+        if rows := db.execute(_FIRST_AWAITED, values).fetchall():
+            return int(rows[0][0])
+    return None
+
+
+def last_settled(
+    db: Connection, queue: int, group: int, floor: int, spans: Sequence[Range]
+) -> int:
+    """Return the last seq in `spans` that a group has settled, or 0."""
+    for low, high in reversed(spans):
+        values = {"after": low, "upto": high, "queue": queue, "grp": group, "floor": floor}
+        if rows := db.execute(_LAST_SETTLED, values).fetchall():
+            return int(rows[0][0])
+    return 0
+
+
+def _removal_key(queue: int, name: str) -> str:
+    return f"{sql.REMOVED_NAME}{queue}:{name}"
+
+
+def _removal_keys(queue: int) -> dict[str, str]:
+    """Return the bounds of a queue's keys. ";" is the character after ":"."""
+    return {"low": _removal_key(queue, ""), "high": f"{sql.REMOVED_NAME}{queue};"}
+
+
+def was_removed(db: Connection, queue: int, name: str) -> bool:
+    """Return whether a queue's group of this name was removed, and not created again."""
+    return bool(db.execute(sql.META_GET, (_removal_key(queue, name),)).fetchall())
+
+
+def forget_removed_names(tx: Transaction, queue: int) -> None:
+    """Delete the records of a queue's removed groups."""
+    tx.execute("DELETE FROM meta WHERE key>:low AND key<:high", _removal_keys(queue))
+
+
+class RecordRemovedName(Op, msgspec.Struct):
+    """Record the name of a removed group. Above the limit, the oldest group's name is dropped."""
+
+    queue: int
+    group: int
+    name: str
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(sql.META_SET, (_removal_key(self.queue, self.name), self.group))
+        tx.execute(_FORGET_OLD_NAMES, _removal_keys(self.queue))
+
+
+class RecordHandled(Op, msgspec.Struct):
+    """Record the highest stored seq that a queue's last group has settled before its removal."""
+
+    queue: int
+    seq: int
+
+    def execute(self, tx: Transaction) -> None:
+        tx.execute(sql.META_RAISE, (f"{sql.HANDLED}{self.queue}", self.seq))
 
 
 class MarkGroup(Op, msgspec.Struct):
@@ -187,56 +275,12 @@ class Rewind(Op, msgspec.Struct):
                 tx.execute(_REWIND_STEPS, values)
         group.floor = min(group.floor, after)
         tx.execute(SET_FLOOR, (group.floor, group.id))
-        if group_mark(tx.connection, group.id, sql.SKIPPED) > after:
-            MarkGroup(group.id, sql.SKIPPED, after).execute(tx)
 
 
 def group_mark(db: Connection, group: int, prefix: str) -> int:
     """Return the value that `MarkGroup` has stored, or 0."""
     rows = db.execute(sql.META_GET, (f"{prefix}{group}",)).fetchall()
     return int(rows[0][0]) if rows else 0
-
-
-_IN_SPAN = f"FROM msg {NOT_INDEXED} WHERE seq>:after AND seq<=:upto AND queue=:queue"
-_SETTLED_AT = f"(SELECT max(ended) FROM delivery d WHERE d.seq=msg.seq AND d.outcome>={FINAL:d})"
-_WAS_WAITING = f"seq<=:skipped AND (coalesce({_SETTLED_AT},:at)>=:at OR {sql.AWAITED})"
-_EXCLUDE_OTHERS = dialect.replace(
-    "delivery",
-    "seq,grp,attempt",
-    "seq,grp,attempt,epoch,counter,started,ended,outcome",
-    f"SELECT seq,:grp,0,:epoch,0,put_at,put_at,{EXCLUDED:d} {_IN_SPAN} "
-    f"AND NOT ({_WAS_WAITING}) AND NOT {sql.settled_by(':grp')}",
-    omitted="crashes,session,due,closed,error",
-)
-
-
-class RestoreSkipped(Rewind):
-    """Make the stored messages deliverable that were waiting when a new group skipped them.
-
-    What the group has completed since stays settled, as do the messages that were only retained.
-    Result: `seq`, the first seq above the group's new floor, and `restored`.
-    """
-
-    def execute(self, tx: Transaction) -> None:
-        self.restored = 0
-        db, group = tx.connection, tx.catalogue.groups.get(self.group)
-        if group is None:
-            return
-        self.seq = group.floor + 1
-        values = {"grp": group.id, "queue": group.queue, "epoch": tx.epoch}
-        values["skipped"] = group_mark(db, group.id, sql.SKIPPED)
-        values["at"] = group_mark(db, group.id, sql.SKIPPED_AT)
-        for low, high in self.spans:
-            values |= {"after": low, "upto": min(high, group.floor)}
-            waiting = f"SELECT count(*),min(seq) {_IN_SPAN} AND {_WAS_WAITING}"
-            count, first = tx.execute(waiting, values).fetchone()
-            self.restored += count
-            self.seq = min(self.seq, first or self.seq)
-            tx.execute(_EXCLUDE_OTHERS, values | {"after": max(low, self.seq - 1)})
-        group.floor = self.seq - 1
-        tx.execute(SET_FLOOR, (group.floor, group.id))
-        for prefix in (sql.SKIPPED, sql.SKIPPED_AT):
-            MarkGroup(group.id, prefix, 0).execute(tx)
 
 
 class MarkOffsetGroup(Op, msgspec.Struct):

@@ -11,6 +11,7 @@ from embedq.storage.dialect import among_selected, replace
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read import journal, workflows
 from embedq.storage.read.journal import HANDLED, Cause, StepError, StoredCode, Turn
+from embedq.storage.rows import CANCELLED_HEADER
 from embedq.storage.workflow_tracker import set_state
 
 _SAVE_STEP_ERROR = replace(
@@ -125,6 +126,7 @@ class RequestCleanup(Op, msgspec.Struct):
     """Have a job raise its cancellation, unless it already has.
 
     The open waits of a suspended job raise it. Any other job may no longer await its open waits.
+    A job without a journal gets a header, so that a worker checks it before another attempt.
     """
 
     seq: int
@@ -132,6 +134,8 @@ class RequestCleanup(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         if journal.get_state(tx.connection, self.seq).cleanup is None:
             set_state(tx.connection, self.seq, "cleanup", "requested")
+            if not journal.has_entries(tx.connection, self.seq):
+                _update_call(tx, self.seq, {CANCELLED_HEADER: "1"})
             waits = workflows.open_waits(tx.connection, self.seq)
             if waits and tx.workflows.is_suspended(self.seq):
                 tx.workflows.interrupt([wait.id for wait in waits], self.seq)
@@ -165,24 +169,13 @@ class Continue(Op, msgspec.Struct):
             set_state(db, seq, "cleanup", "continuation")
             tx.workflows.cancel_descendants(seq, cleanup=True)
         else:
-            self._replace_call(tx)
+            _update_call(tx, seq, self.headers, self.body)
             self._delete_journal(tx)
             set_state(db, seq, "continuations", state.continuations + 1)
             if state.attempts:
                 set_state(db, seq, "attempts", None)
             set_state(db, seq, "code", None)
         tx.workflows.resume(seq, restart=True)
-
-    def _replace_call(self, tx: Transaction) -> None:
-        (headers,) = tx.execute("SELECT headers FROM msg WHERE seq=?", (self.seq,)).fetchone()
-        if self.headers:
-            stored = msgspec.msgpack.decode(headers) if headers else {}
-            headers = msgspec.msgpack.encode(stored | self.headers)
-        crc = crc32(self.body, crc32(headers or b""))
-        tx.execute(
-            "UPDATE msg SET headers=?,body=?,crc=? WHERE seq=?",
-            (headers, self.body, crc, self.seq),
-        )
 
     def _delete_journal(self, tx: Transaction) -> None:
         tx.workflows.flush()
@@ -202,3 +195,18 @@ class Continue(Op, msgspec.Struct):
         ):
             tx.execute(f"DELETE FROM {rows}", {"seq": self.seq, "attempt": self.attempt})
         descendants.adopt(tx.connection, self.seq, children)
+
+
+def _update_call(
+    tx: Transaction, seq: int, added: dict[str, str], body: bytes | None = None
+) -> None:
+    """Add headers to the message of a job. If `body` is given, it replaces the stored body."""
+    headers, stored_body = tx.execute(
+        "SELECT headers,body FROM msg WHERE seq=?", (seq,)
+    ).fetchone()
+    body = stored_body if body is None else body
+    if added:
+        stored = msgspec.msgpack.decode(headers) if headers else {}
+        headers = msgspec.msgpack.encode(stored | added)
+    crc = crc32(body, crc32(headers or b""))
+    tx.execute("UPDATE msg SET headers=?,body=?,crc=? WHERE seq=?", (headers, body, crc, seq))

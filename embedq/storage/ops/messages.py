@@ -31,6 +31,7 @@ class PutPlain(Op, msgspec.Struct, eq=False):
     """Store plain messages, which have only a body and a kind, in order.
 
     `items` alternates crc and body. Result: `first`, the first of their consecutive seqs.
+    `uses_reserve` marks a put of running work, which a low disk refuses later than new input.
     """
 
     queue: int
@@ -38,6 +39,7 @@ class PutPlain(Op, msgspec.Struct, eq=False):
     kind: int
     items: list[int | bytes]
     count: int
+    uses_reserve: bool = False
     first: int = 0
 
     def body_size(self, position: int) -> int:
@@ -70,6 +72,9 @@ DEDUP_SET = (
     "INSERT INTO dedup(queue,key,seq,expires) VALUES (?,?,?,?) "
     "ON CONFLICT(queue,key) DO UPDATE SET seq=excluded.seq, expires=excluded.expires"
 )
+DEDUP_IN_RANGE = "SELECT seq,key FROM dedup WHERE queue=? AND key>? AND key<?"
+DEDUP_DELETE = "DELETE FROM dedup WHERE queue=? AND key=?"
+DEDUP_RENAME = "UPDATE dedup SET key=? WHERE queue=? AND key=?"
 _JOB_QUEUES: Final = "SELECT id FROM queue WHERE is_job OR id=:queue"
 #: A queue that is deleted and created again starts without keys.
 _DELETED_QUEUES: Final = (
@@ -98,10 +103,14 @@ class PutRows(Op, msgspec.Struct, eq=False):
     queue: int
     put_at: int
     rows: Sequence[Row]
+    #: See `PutPlain`.
+    uses_reserve: bool = False
     #: See `unique_holder` and `replace_waiting`.
     prefetched: dict[int, bool] = {}
     is_last: job_queries.IsLastAttempt | None = None
     is_leased: Callable[[int], bool] = lambda _: False
+    #: The seqs of the enqueuing calls, by their id and their own unique key.
+    callers: dict[tuple[str | None, str | None], int] = {}
     seqs: list[int] = []
     stored: list[int] = []
     replaced: dict[int, Row] = {}
@@ -120,11 +129,12 @@ class PutRows(Op, msgspec.Struct, eq=False):
         unique: dict[str, int] = {}  # the keys of earlier rows, which may not be inserted yet
         for position, row in enumerate(self.rows):
             known = None if row.dedup_key is None else self._original(tx.connection, row)
+            predecessor = None
             if known is None and (key := row.unique_key) and key != row.dedup_key:
                 if row.max_delay_ms is None:
-                    known = unique.get(key) or job_queries.unique_holder(
-                        tx.connection, self.queue, key, self.prefetched, self.is_last
-                    )
+                    known = unique.get(key)
+                    if known is None:
+                        known, predecessor = self._holder_or_predecessor(tx.connection, row, key)
                 else:
                     known = self._debounce(tx, row, flat if key in unique else [])
             if known is not None:
@@ -138,13 +148,18 @@ class PutRows(Op, msgspec.Struct, eq=False):
                     link_older_calls(tx, self.queue, row.unique_key, seq)
                 unique[row.unique_key] = seq
                 tx.execute(
-                    "INSERT INTO job_key(seq,queue,key,until_start) VALUES (?,?,?,?)",
-                    (seq, self.queue, row.unique_key, row.unique_until_start),
+                    "INSERT INTO job_key(seq,queue,key,until_start,predecessor) "
+                    "VALUES (?,?,?,?,?)",
+                    (seq, self.queue, row.unique_key, row.unique_until_start, predecessor),
                 )
             self.seqs.append(seq)
             self.stored.append(position)
             flat += (seq, self.queue, self.put_at, *row[:9])
         _insert_rows(tx, flat)
+
+    def caller_of(self, row: Row) -> int | None:
+        """Return the seq of the call that enqueues `row`, if both have the same unique key."""
+        return self.callers.get((row.enqueued_by, row.unique_key))
 
     def count_held(self, db: Connection) -> int:
         """Return how many of the rows are duplicates of stored messages, or would replace one."""
@@ -172,11 +187,22 @@ class PutRows(Op, msgspec.Struct, eq=False):
         if row.unique_key is None:
             return None
         if row.max_delay_ms is None:
-            return job_queries.unique_holder(
-                db, queue, row.unique_key, self.prefetched, self.is_last
-            )
+            return self._holder_or_predecessor(db, row, row.unique_key)[0]
         found = find_replaceable(db, queue, row, now, self.is_leased)
         return None if found is None else found[0]
+
+    def _holder_or_predecessor(
+        self, db: Connection, row: Row, key: str
+    ) -> tuple[int | None, int | None]:
+        """Return the call of which `row` is a duplicate, and the call that it must follow."""
+        holder = job_queries.unique_holder(db, self.queue, key, self.prefetched, self.is_last)
+        if (caller := self.caller_of(row)) is None:
+            return holder, None
+        if holder == caller:
+            return None, caller
+        if holder is None and job_queries.is_cancelled_holder(db, caller):
+            return caller, None  # its function is still running, but must not continue the chain
+        return holder, None
 
     def _debounce(self, tx: Transaction, row: Row, pending: list[object]) -> int | None:
         """Insert the `pending` rows, then return the seq of the call that `row` has replaced."""
@@ -224,6 +250,27 @@ class ExtendDedupKeys(Op, msgspec.Struct):
             for index, (key, expires) in enumerate(self.keys)
             if tx.execute(DEDUP_EXTEND, (expires, self.queue, key, expires)).rowcount
         ]
+
+
+class KeepLatestFileKeys(Op, msgspec.Struct):
+    """Delete the dedup keys of each watched path, except that of its latest message.
+
+    A key has the form `file:PATH:CONTENT`. `keys` pairs that of each file's current content with
+    the key that releases up to 0.10.0 stored for it, which is renamed if the path has no other.
+    """
+
+    queue: int
+    keys: list[tuple[str, str]]
+
+    def execute(self, tx: Transaction) -> None:
+        for key, legacy_key in self.keys:
+            path = key.rpartition(":")[0]
+            bounds = (f"{path}:", f"{path};")  # ";" follows ":"
+            stored = sorted(tx.execute(DEDUP_IN_RANGE, (self.queue, *bounds)).fetchall())
+            if not stored:
+                tx.execute(DEDUP_RENAME, (key, self.queue, legacy_key))
+            for _, earlier in stored[:-1]:
+                tx.execute(DEDUP_DELETE, (self.queue, earlier))
 
 
 class SetExpiry(Op, msgspec.Struct):

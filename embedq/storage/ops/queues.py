@@ -10,7 +10,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import dialect, statements as sql
 from embedq.storage.dialect import META_TEXT, RETURNING_ID, among_selected, greatest
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.groups import DELETE_USAGE, delete_group
+from embedq.storage.ops.groups import DELETE_USAGE, delete_group, forget_removed_names
 from embedq.storage.ops.jobs import delete_jobs_of_queue
 from embedq.storage.read.job_cleanup import keeps_keys
 from embedq.storage.read.ranges import Range, encode_gaps
@@ -112,10 +112,11 @@ class DeleteQueue(Op, msgspec.Struct):
         for group in tx.catalogue.members.get(self.queue, {}).values():
             delete_group(tx, group.id)
             tx.execute(DELETE_USAGE, (group.id,))
+        forget_removed_names(tx, self.queue)
         tx.workflows.note_ended_between(*window)
         tx.workflows.flush()  # before the waits of the queue's jobs are deleted
         delete_jobs_of_queue(tx, *window)
-        for prefix in ("deleted:messages:", DEBOUNCED):
+        for prefix in ("deleted:messages:", DEBOUNCED, sql.HANDLED):
             tx.execute(sql.META_DELETE, (f"{prefix}{self.queue}",))
         tx.execute("DELETE FROM queue WHERE id=?", (self.queue,))
         tx.execute(sql.META_RAISE, ("deleted:queue", self.queue))

@@ -88,6 +88,12 @@ def redrive_journal(
     With `accepts_changes`, the journal no longer has the digests of the code that wrote it.
     """
     if not journal.has_entries(db, seq):
+        # The job has nothing to compensate, so the redrive withdraws a pending cancellation.
+        db.execute(
+            "UPDATE job_state SET cleanup=NULL "
+            "WHERE seq=? AND cleanup='requested' AND continuations=0",
+            (seq,),
+        )
         return
     waits, steps = reopening.plan(db, seq, letter)
     if names:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import itemgetter
+from typing import TYPE_CHECKING
 from zlib import crc32
 
 import msgspec
@@ -27,7 +28,13 @@ from embedq.storage.read import (
 )
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.storage.rows import SUSPENDED
+from embedq.support.lazy_modules import lazy_module
 from embedq.support.pydantic_dump import without_marks
+
+if TYPE_CHECKING:
+    from embedq.support import stored_result
+else:
+    stored_result = lazy_module("embedq.support.stored_result", globals())
 
 NO_OUTCOME = f"state=NULL,crc=0,result={EMPTY_BLOB}"
 _ADD_CHILDREN = replace(
@@ -199,7 +206,8 @@ class LinkChildren(Op, msgspec.Struct):
             if position in self.existing and job_queries.failed_group(db, child) is not None:
                 # Its redrive was skipped, because another call has its unique key.
                 child = job_queries.holder_of_same_key(db, child, {}) or child
-            if any(child == ancestor for ancestor, _, _ in lineage):
+            needed = {child, job_queries.enqueuing_holder(db, child)}
+            if any(ancestor in needed for ancestor, _, _ in lineage):
                 raise self._deadlock("unique_key or dedup_key")
             tx.execute(
                 "INSERT INTO job_child(wait,position,seq,owned) VALUES (?,?,?,FALSE) "
@@ -266,7 +274,8 @@ class SaveSignal(Op, msgspec.Struct):
         if self.is_new_event and stored is not None:
             replaces = False
         if not replaces and (stored is not None or is_late):
-            self.accepted = without_marks(stored or b"") == without_marks(self.value)
+            old, new = map(stored_result.plain_json, (stored or b"", self.value))
+            self.accepted = without_marks(old) == without_marks(new)
             return
         self._store(tx, job, waits)
 

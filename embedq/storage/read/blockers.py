@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.dialect import JOB_NAME, lookup
-from embedq.storage.read.jobs import JOB_GROUP
+from embedq.storage.dialect import JOB_NAME, among, lookup
+from embedq.storage.read.jobs import JOB_GROUP, NEWER
+from embedq.storage.read.scan import DEBOUNCED
 
 
 class WaitingMessage(NamedTuple):
@@ -60,3 +61,17 @@ def window_full_until(db: Connection, group: int, window: str, count: int, now: 
         (group, now, window, count),
     ).fetchone()
     return None if row is None else int(row[0])
+
+
+def with_exclusive_key(db: Connection, queue: int, seqs: list[int]) -> list[int]:
+    """Return those running jobs whose unique key excludes or delays other calls.
+
+    A key that is released at the start still delays the debounced calls that follow.
+    """
+    mark = db.execute("SELECT 1 FROM meta WHERE key=?", (f"{DEBOUNCED}{queue}",)).fetchone()
+    query = f"SELECT seq,key,until_start FROM job_key WHERE {among('seq')}"
+    return [
+        seq
+        for seq, key, until_start in db.execute(query, (str(seqs),)).fetchall()
+        if mark is not None or not until_start or key.startswith(NEWER)
+    ]

@@ -92,7 +92,8 @@ class StoredCode(msgspec.Struct, frozen=True, omit_defaults=True):
     #: The finished steps, final failures and waits that have been reopened since.
     reopened: list[str] = []
     #: The steps that had no result when an attempt failed, and whether each stopped its caller.
-    unfinished: dict[str, bool] = {}
+    #: The name of that caller's preceding step, if it had one, stands for True.
+    unfinished: dict[str, str | bool] = {}
     #: The finished entries that the code no longer leads to.
     skipped: list[str] = []
 

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 from operator import itemgetter
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 from zlib import crc32
 
 import msgspec
@@ -16,6 +16,12 @@ from embedq.message import ErrorInfo
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID, among, indexed_by, joined_blobs, json_list, lookup
 from embedq.storage.rows import SUSPENDED
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.support import stored_result
+else:
+    stored_result = lazy_module("embedq.support.stored_result", globals())
 
 WaitKind = Literal["gather", "signal", "sleep"]
 #: A "repeat" wait is opened when the job next reaches it. Unsuccessful children then run again.
@@ -33,6 +39,8 @@ _PAGE_CHILDREN: Final = 20_000
 _PAGE_BYTES: Final = 4 << 20
 #: The signals of one `JobRecord`.
 _LISTED_SIGNALS: Final = 20
+#: How many times larger than its JSON a listed signal can be, because of its types.
+_TYPES_FACTOR: Final = 8
 #: Limits the work of `count_in_backoff`, because any number of jobs can sleep.
 _EXAMINED_DEADLINES: Final = 10_000
 _JOIN_WAIT: Final = lookup("job_wait w", "w.id=c.wait")
@@ -104,7 +112,7 @@ class WaitRecord(msgspec.Struct):
 
 
 class SignalRecord(msgspec.Struct, frozen=True):
-    """A signal that a job has received. `value` is None if it is too large to list, or damaged."""
+    """A signal that a job has received. `value` is JSON, or None if too large or damaged."""
 
     name: str
     sent: int
@@ -239,16 +247,18 @@ def earliest_signal(db: Connection, seq: int, names: list[str]) -> tuple[int, st
 
 
 def latest_signals(db: Connection, seq: int, size: int) -> list[SignalRecord]:
-    """Return a job's latest signals, oldest first, without the values above `size` bytes."""
+    """Return a job's latest signals, oldest first, with their JSON if it fits in `size`."""
     rows = db.execute(
         "SELECT name,sent,crc,CASE WHEN length(result)<=? THEN result END FROM job_signal "
         "WHERE seq=? ORDER BY +id DESC LIMIT ?",
-        (size, seq, _LISTED_SIGNALS),
+        (size * _TYPES_FACTOR, seq, _LISTED_SIGNALS),
     ).fetchall()
-    return [
-        SignalRecord(name, sent, data if isinstance(data, bytes) and crc32(data) == crc else None)
-        for name, sent, crc, data in reversed(rows)
-    ]
+    signals = []
+    for name, sent, crc, data in reversed(rows):
+        is_intact = isinstance(data, bytes) and crc32(data) == crc
+        json = stored_result.plain_json(data) if is_intact else None
+        signals.append(SignalRecord(name, sent, json if json and len(json) <= size else None))
+    return signals
 
 
 def child_seqs(db: Connection, seq: int, limit: int) -> list[int]:

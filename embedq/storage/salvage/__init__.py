@@ -74,6 +74,7 @@ _CONSEQUENCES: Final = {
     "rate_usage": "a rate limit may be exceeded for one period",
     "redaction": "commands may show secrets until the application has started",
     "schedule": "some schedules will not catch up on missed ticks",
+    "schedule_job": "a tick may overlap an earlier run of its schedule",
 }
 
 

@@ -19,6 +19,7 @@ from embedq.broker.dead_letters import (
     DeadLetterFilter,
     DeadLetters,
     decode_attempts,
+    group_name,
     unique_key_held,
 )
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
@@ -122,7 +123,7 @@ def letter_detail(context: Context) -> Response:
         group_url=group_url,
         queue=queue,
         letter=row,
-        group=_group_name(queue, row.group),
+        group=group_name(queue, row.group),
         headers=headers,
         attempts=decode_attempts(row),
         body=letter_body(context, queue, row),
@@ -220,7 +221,7 @@ def _apply(
             for group, rows in by_group.items():
                 selection = DeadLetterFilter(
                     ids=tuple(backend.ids.encode(row.seq) for row in rows),
-                    group=_group_name(queue, group),
+                    group=group_name(queue, group),
                     numbers=tuple(row.id for row in rows),
                 )
                 count += operation(backend, queue.name, selection)
@@ -262,7 +263,7 @@ def redrive_edited(context: Context) -> Response:
             DeadLetters(backend, backend.existing_queue(queue.name)).redrive_edited(
                 backend.ids.encode(row.seq),
                 body,
-                group=_group_name(queue, row.group),
+                group=group_name(queue, row.group),
                 by=_REQUESTED_BY,
             )
     except EmbedqError as error:
@@ -289,7 +290,7 @@ def letter_body(context: Context, queue: StoredQueue, row: DeadRow) -> bodies.Bo
     """Return the body of a dead letter for display, with the reason if it cannot be edited."""
     body = bodies.view(row.body, row.kind, context.redact)
     if all(group.id != row.group for group in queue.groups):
-        return body._replace(not_editable="its group no longer exists")
+        return body._replace(not_editable="its group does not exist")
     return body
 
 
@@ -340,7 +341,7 @@ def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
     stored, error = context.reader.dead_cause(queue.id, row.id), last_error(row)
     parts = [f"job {stored.job}"] if stored is not None and stored.job else []
     if [group.id for group in queue.groups] != [row.group]:
-        parts.append(f"group {_group_name(queue, row.group)}")
+        parts.append(f"group {group_name(queue, row.group)}")
     if row.reason not in {error.type, "max_attempts"}:
         parts.append(row.reason.replace("_", " "))
     shown = ErrorInfo(error.type, context.redact(error.message), context.redact(error.traceback))
@@ -351,8 +352,3 @@ def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
         )
     text = ", ".join(parts)
     return text[:1].upper() + text[1:]
-
-
-def _group_name(queue: StoredQueue, group: int) -> str:
-    names = (each.name for each in queue.groups if each.id == group)
-    return next(names, f"(removed group {group})")

@@ -419,7 +419,7 @@ class Operator:
         limit = self._random.choice((1, 3, 50))
 
         def act() -> Result:
-            receipts = queue.dead.redrive(limit=limit)
+            receipts = queue.dead.redrive(all=True, limit=limit)
             return Result(call.id, tuple(receipt.seq for receipt in receipts))
 
         self._context.call(call, act)

@@ -77,6 +77,15 @@ def test_channels_of_a_disk_queue_start_at_the_beginning(client, mq_type, header
     assert list(client.take("one")) == list(client.take("two")) == list("abc")
 
 
+def test_later_channels_of_a_memory_queue_start_at_the_end(client):
+    client.create(None)
+    client.publish(*"ab")
+    client.create("one")
+    client.create("two")
+    client.publish("c")
+    assert (list(client.take("one")), list(client.take("two"))) == (list("abc"), ["c"])
+
+
 def test_disk_type_applies_after_a_restart(path):
     with running(path) as client:
         client.create(mqType="disk")

@@ -482,7 +482,8 @@ class CreateCommand:
         if self._group is not None:
             groups = admin.info(self._queue).groups
             self._is_new_channel = all(each.name != self._group for each in groups)
-            admin.group(self._queue, self._group, self._start())
+            is_first = not any(each.is_declared for each in groups)
+            admin.group(self._queue, self._group, self._start(is_first=is_first))
         return is_new, True
 
     def _settings(self) -> dict[str, Any]:
@@ -492,11 +493,12 @@ class CreateCommand:
             return {"max_length": limit, "when_full": "drop_oldest"}
         return {}
 
-    def _start(self) -> str:
+    def _start(self, *, is_first: bool) -> str:
         """Return the start position of a new channel."""
         if self._offset is not None:
             return "end" if self._offset == END else "beginning"
-        return "beginning" if {self._type, self._existing_type} & {DISK, DB} else "auto"
+        is_durable = {self._type, self._existing_type} & {DISK, DB}
+        return "beginning" if is_durable or is_first else "end"
 
     def _on_declared(self, result: tuple[bool, bool]) -> None:
         request, registry = self._request, self._registry

@@ -1,0 +1,43 @@
+"""Let the running steps of a failing attempt finish, so that its retry does not repeat them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from embedq.broker.jobs.calls import call_timeout
+from embedq.clock import SystemClock
+from embedq.decisions import Reject
+from embedq.jobs.workflows import concurrency
+from embedq.jobs.workflows.concurrency import RunningStep, pauses_until
+from embedq.jobs.workflows.waits import Waits
+from embedq.workers.running_job import CURRENT_JOB
+
+#: The part of a job's timeout that waiting for its tasks or steps does not use.
+TIMEOUT_MARGIN: Final = 0.2
+
+
+def pauses_for_steps(
+    waits: Waits, error: Exception, running: Iterable[RunningStep]
+) -> Iterator[float]:
+    """Refuse new steps, and yield the seconds that the caller sleeps until `running` have ended.
+
+    Only the first call in a run waits, and only if a retry can follow. The host also accepts the
+    result of a step after the attempt, until another attempt starts.
+    """
+    is_first, waits.has_failed = not waits.has_failed, True
+    delivery, steps = waits.delivery, list(running)
+    if not (is_first and steps) or isinstance(error, Reject) or waits.is_permanent(error):
+        return
+    if delivery.attempt == delivery.lease.max_attempts:
+        return
+
+    def is_done() -> bool:
+        has_ended = delivery.cancelled.requested == "timeout" or not delivery.lease.is_held
+        return has_ended or waits.running.isdisjoint(steps)
+
+    seconds, context = concurrency.CONCURRENT_STEPS_S, CURRENT_JOB.get()
+    if timeout := call_timeout(delivery.raw, getattr(context.job, "timeout", None)):
+        used = SystemClock.monotonic() - context.started
+        seconds = min(seconds, timeout * (1 - TIMEOUT_MARGIN) - used)
+    yield from pauses_until(is_done, seconds)
