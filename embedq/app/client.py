@@ -290,18 +290,25 @@ class Client:
                     backend.fetch(group, pairs, 0)
 
     def close(self) -> None:
-        """Disconnect, then shut down the host if this process started one."""
+        """Disconnect, then shut down the host if this process started one.
+
+        Both wait in the background for the calls that keep their keys after a timeout.
+        """
+        is_deferred = False
         try:
             self._loader.stop()
             if not self._shared:
-                self._disconnect()
+                is_deferred = self._kept_leases.close_later(self.backend, self._disconnect)
         finally:
-            if self._failover is not None:
+            if not is_deferred:
+                self._disconnect()
+            elif self._failover is not None and self._failover.host is None:
                 self._failover.close()
 
     def _disconnect(self) -> None:
-        is_host = self._failover is not None and self._failover.host is not None
-        if is_host:
-            self._kept_leases.close()
-        else:
-            self._kept_leases.close_later()
+        try:
+            if not self._shared:
+                self.backend.close()
+        finally:
+            if self._failover is not None:
+                self._failover.close()

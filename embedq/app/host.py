@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 from embedq.access.location import locate
 from embedq.app.failed_exit import crash_settlements
 from embedq.app.host_preference import Handover
+from embedq.app.kept_leases import KeptLeases
 from embedq.app.settings import NO_ENDPOINT, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
@@ -151,8 +152,6 @@ class Host:
     _is_served = _is_postponed = False
     route = IN_PROCESS
     wants_lock = False
-    #: See `ConsumerManager.keep_call`. The leases of a host end when it closes the database.
-    keep_call = None
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
@@ -192,6 +191,9 @@ class Host:
         self.token = os.urandom(16)
         self._startup: threading.Thread | None = None
         self._loader = DelayedLoader()
+        self._kept_leases = KeptLeases(self.backend)
+        #: See `ConsumerManager.keep_call`. Data in memory has no next host.
+        self.keep_call = self._kept_leases.add if self.memory is None else None
 
     def serve(self) -> None:
         """Start the server in the background, because loading ZeroMQ takes about 50 ms."""
@@ -323,10 +325,11 @@ class Host:
             self._delay.set()
         self.wait_until_served()
         self._loader.stop()
-        client_leases: frozenset[Lease] = frozenset()
+        kept: set[Lease] = set()
         try:
             if self._server is not None:
                 self._server.stop()
-                client_leases = self._server.surviving_leases
+                kept |= self._server.surviving_leases
+            kept |= self._kept_leases.leave_to_next_host(self.backend)
         finally:
-            self.backend.close(keep=client_leases)
+            self.backend.close(keep=kept)

@@ -1,6 +1,6 @@
-"""Keeps a stopped client connected until its timed-out threads have returned.
+"""Keeps the leases, and thereby the keys, of timed-out calls that outlast their broker's stop.
 
-A disconnect would end their leases, and the host would give their keys to another worker.
+A client stays connected until they have returned. A host leaves them to the next host.
 """
 
 from __future__ import annotations
@@ -8,16 +8,24 @@ from __future__ import annotations
 import atexit
 import os
 import threading
-from typing import TYPE_CHECKING, Final
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
 
+from embedq.errors import EmbedqError
 from embedq.support.fork import is_multiprocessing_child
 
 if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
+    from embedq.broker.engine import Engine
+    from embedq.broker.state import Lease
     from embedq.ipc.client.engine import RemoteEngine
-    from embedq.workers.timed_out_calls import TimedOutCall
+    from embedq.workers.invocation import Settlements
 
-#: Seconds between the checks for leases that have ended before their thread.
-_POLL_S: Final = 0.5
+#: Seconds between the checks of whether a call or its leases have ended.
+_POLL_S: Final = 0.1
 
 
 def _is_exiting() -> bool:
@@ -26,74 +34,121 @@ def _is_exiting() -> bool:
     return is_exiting()
 
 
+class _KeptCall:
+    """A call that a drain has left leased. `end` frees its keys."""
+
+    def __init__(
+        self, outcomes: Settlements, is_running: Callable[[], bool], end: Callable[[], object]
+    ) -> None:
+        self.outcomes = outcomes
+        self.is_running = is_running
+        self.end = end
+
+    @property
+    def keeps_keys(self) -> bool:
+        """Whether the call still runs, and a forced cancellation has not ended its leases."""
+        return self.is_running() and any(lease.is_held for lease, _ in self.outcomes)
+
+
 class KeptLeases:
-    """The calls that a drain has left leased. Each thread commits its outcome when it returns."""
+    """The calls that a drain has left leased. Each is settled when it returns. Thread-safe."""
 
-    def __init__(self, backend: RemoteEngine) -> None:
+    def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._calls: dict[threading.Thread, TimedOutCall] = {}
+        self._calls: list[_KeptCall] = []
         self._pid = os.getpid()
-        self._is_waiting = False
+        self._lock = threading.RLock()
+        #: Set once a client's disconnect waits for the calls.
+        self._disconnect: Callable[[], object] | None = None
 
-    def add(self, thread: threading.Thread, call: TimedOutCall) -> bool:
-        """Keep the leases of a call until its thread has ended. Return whether that is possible.
+    def add(self, outcomes: Settlements, is_running: Callable[[], bool]) -> bool:
+        """Keep the leases of a call until it has ended. Return whether that is possible.
 
         The leases must end before the process does, or the host would record a crash.
         """
         if is_multiprocessing_child():
             if _is_exiting():  # The finalizers may have run already.
                 return False
-            if not self._calls:
-                from multiprocessing.util import Finalize  # noqa: PLC0415
+            from multiprocessing.util import Finalize  # noqa: PLC0415
 
-                # It follows the finalizer that closes the broker, which has priority -1.
-                Finalize(None, self._on_child_end, exitpriority=-2)
-        self._calls[thread] = call
+            # It follows the finalizer that closes the broker, which has priority -1.
+            Finalize(None, self._on_child_end, exitpriority=-2)
+        for lease, _ in outcomes:  # Their pool's check fails once its event loop has ended.
+            self._backend.auto_renew(lease, lambda: True)
+        call = _KeptCall(outcomes, is_running, partial(self._commit, outcomes))
+        self._calls.append(call)
+        waiter = threading.Thread(
+            target=self._wait, args=(call,), name="embedq-kept-leases", daemon=True
+        )
+        with suppress(RuntimeError):  # Without the thread, the exit ends the call.
+            waiter.start()
         return True
+
+    def _commit(self, outcomes: Settlements) -> None:
+        if self._backend.local_engine is None:  # If there is no host, the next one reads this.
+            cast("RemoteEngine", self._backend).ended(outcomes)
+        self._backend.settle(outcomes)
+
+    def _wait(self, call: _KeptCall) -> None:
+        while call in self._calls and call.keeps_keys:
+            time.sleep(_POLL_S)
+        self._end([call])
+
+    def _end(self, calls: list[_KeptCall]) -> None:
+        """Free the keys of calls, and complete a deferred disconnect after the last one."""
+        with self._lock:
+            for call in calls:
+                if call in self._calls:
+                    with suppress(OSError, EmbedqError):  # The next host ends the attempt.
+                        call.end()
+                    self._calls.remove(call)
+            if self._disconnect is not None and not self._calls:
+                disconnect, self._disconnect = self._disconnect, None
+                try:
+                    disconnect()
+                finally:
+                    atexit.unregister(self._end_all)
+
+    def _end_all(self) -> None:
+        if os.getpid() == self._pid:  # A forked child inherits the exit handler.
+            self._end(self._calls.copy())
 
     def _on_child_end(self) -> None:
         """Free the keys after the child's threads, which Python may not have waited for yet."""
-        if not any(call.kept for call in self._calls.values()):
-            return
-        getattr(threading, "_shutdown")()  # noqa: B009
-        if self._is_waiting:
-            self.close()
-        else:  # The broker is open, and exit handlers may still use it.
-            self._settle()
+        if any(call.keeps_keys for call in self._calls):
+            getattr(threading, "_shutdown")()  # noqa: B009
+        self._end_all()
 
-    def close_later(self) -> None:
-        """Close the connection for all other uses now, and disconnect after the last thread."""
-        if self._is_waiting and not _is_exiting():
-            return
-        leases = {lease for call in self._calls.values() for lease, _ in call.pending}
-        if not any(lease.is_held for lease in leases) or _is_exiting():
-            self.close()
-            return
-        self._backend.close_except(leases)
-        atexit.register(self.close)  # Otherwise the host would record the exit as a crash.
-        try:
-            threading.Thread(target=self._wait, name="embedq-kept-leases", daemon=True).start()
-        except RuntimeError:  # The system's thread limit is reached.
-            self.close()
-        else:
-            self._is_waiting = True
+    def _end_finished(self) -> None:
+        """End the calls that need no keys after the broker has closed."""
+        self._end([call for call in self._calls if _is_exiting() or not call.keeps_keys])
 
-    def _wait(self) -> None:
-        for thread, call in self._calls.items():
-            while thread.is_alive() and call.kept:
-                thread.join(_POLL_S)
-        self.close()
-        atexit.unregister(self.close)
+    def _leases(self) -> set[Lease]:
+        return {lease for call in self._calls for lease, _ in call.outcomes}
 
-    def close(self) -> None:
-        """Commit the remaining outcomes, which frees their keys, and disconnect."""
-        if os.getpid() != self._pid:  # A forked child inherits the exit handler.
-            return
-        try:
-            self._settle()
-        finally:
-            self._backend.close()
+    def close_later(self, client: RemoteEngine, disconnect: Callable[[], object]) -> bool:
+        """If calls keep keys, refuse all other uses of a client, and `disconnect` after them."""
+        if not self._calls or os.getpid() != self._pid:
+            return False
+        with self._lock:
+            self._end_finished()
+            if self._calls and self._disconnect is None:
+                client.close_except(self._leases())
+                self._disconnect = disconnect
+                atexit.register(self._end_all)  # Otherwise the exit would count as a crash.
+            return bool(self._calls)
 
-    def _settle(self) -> None:
-        for call in self._calls.values():
-            call.settle(keep_keys=False)
+    def leave_to_next_host(self, engine: Engine) -> set[Lease]:
+        """Return the leases that a closing host must leave open. See `timed_out_leases`."""
+        if not self._calls or os.getpid() != self._pid or engine.store.stopped is not None:
+            return set()
+        from embedq.ipc.host import timed_out_leases  # noqa: PLC0415  # rarely needed
+
+        with self._lock:
+            self._end_finished()
+            for call in self._calls.copy():
+                try:
+                    call.end = timed_out_leases.leave(engine, call.outcomes)
+                except (OSError, EmbedqError):  # On a full disk, the attempt ends now.
+                    self._end([call])
+            return self._leases()

@@ -75,6 +75,7 @@ HOST_MODULES: Final = (
     "embedq.ipc.host.progress_recovery",
     "embedq.ipc.host.router",
     "embedq.ipc.host.server",
+    "embedq.ipc.host.timed_out_leases",
     "embedq.storage.backup",
     "embedq.storage.ops.outbox",
     "embedq.storage.postgres.store",

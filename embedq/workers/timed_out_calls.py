@@ -11,11 +11,12 @@ import math
 import threading
 from collections.abc import Callable
 from functools import partial
+from time import perf_counter
 from typing import Final
 
 from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.support.locks import new_lock
-from embedq.workers.invocation import Settlements
+from embedq.workers.invocation import Invocation, Settlements
 from embedq.workers.runner import Runner
 
 #: Seconds between the reports of one call. A new host knows nothing of the earlier ones.
@@ -25,7 +26,15 @@ _REPORT_INTERVAL_S: Final = 2.0
 class TimedOutCall:
     """The uncommitted outcomes of one call, which `commit` receives in parts. Thread-safe."""
 
-    def __init__(self, settlements: Settlements, commit: Callable[[Settlements], object]) -> None:
+    def __init__(
+        self,
+        invocation: Invocation,
+        settlements: Settlements,
+        commit: Callable[[Settlements], object],
+        is_running: Callable[[], bool],
+    ) -> None:
+        self._invocation = invocation
+        self._is_running = is_running
         #: The outcomes for which `commit` has not returned.
         self.pending = settlements
         #: The seqs of the messages that the host has not confirmed to be without a key.
@@ -77,6 +86,15 @@ class TimedOutCall:
                 self._commit(due)
                 self.pending = [pair for pair in self.pending if pair[0].seq in kept]
 
-
-#: Receives a thread whose call keeps its keys after a drain, and returns whether it accepts it.
-KeepCall = Callable[[threading.Thread, TimedOutCall], bool]
+    def hand_over(self, runner: Runner) -> int:
+        """Let the call keep its keys after a drain. Return the number of messages that do."""
+        with self._lock:
+            seqs = self.kept
+            kept = [pair for pair in self.pending if pair[0].seq in seqs]
+            if not (kept and runner.keep_call and runner.keep_call(kept, self._is_running)):
+                return 0
+            self.pending = [pair for pair in self.pending if pair[0].seq not in seqs]
+        runner.kept_leases.update(lease for lease, _ in kept)
+        now, invocation = perf_counter(), self._invocation
+        runner.attempt_log.record(invocation, kept, now - (invocation.began or now))
+        return len(kept)

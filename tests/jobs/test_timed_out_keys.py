@@ -234,6 +234,94 @@ def test_stopped_client_keeps_the_keys_until_the_thread_returns(host, client_app
     wait_until(lambda: "embedq-kept-leases" not in {each.name for each in threading.enumerate()})
 
 
+@pytest.mark.parametrize(
+    ("pool", "key", "successor"),
+    [
+        ("thread", "concurrency", "restart"),
+        ("task thread", "ordering", "other"),
+        ("thread", "unique", "third"),
+    ],
+)
+def test_stopped_broker_keeps_the_keys_until_the_thread_returns(
+    app, location, pool, key, successor
+):
+    options, call_options = KEYS[key]
+    first = app.hang(app.start(pool, **options).using(**call_options))
+    report = app.broker.stop(0)
+    assert (report.stuck, report.released, report.unconfirmed) == (1, 0, 0)
+    if successor == "third":  # The next host must leave the keys to the one that follows it.
+        with Broker(location, durability="normal") as between:
+            assert between.get_job(first.id).status().state == "running"
+    broker = app.broker if successor == "restart" else Broker(location, durability="normal")
+    if successor != "restart":
+        broker.job(app.work, name="work", queue="q", retry=AT_ONCE, concurrency=2, **options)
+    with broker:
+        job = broker.jobs.declared("work").using(queue="q")
+        second = job.using(**call_options).enqueue("next")
+        assert "exceeded its timeout" in wait_until(second.why_waiting)
+        assert app.log == ["hang 1"]
+        app.finish.set()
+        second.result(TIMEOUT_S)
+        assert app.log[:2] == ["hang 1", "returned"]
+        # With PostgreSQL, a change of the host follows, which can outlast the retry's timeout.
+        failures = broker.get_job(first.id).status().failures
+        assert {each.error.type for each in failures} == {"Timeout"}
+    wait_until(lambda: "embedq-kept-leases" not in {each.name for each in threading.enumerate()})
+
+
+@pytest.mark.parametrize("role", ["host", "client"])
+def test_task_on_the_applications_loop_keeps_its_keys_after_stop(path, role):
+    async def main(app):
+        job = app.broker.job(app.async_work, name="work", queue="q", retry=AT_ONCE)
+        job = job.using(ordering_key="k")
+        async with app.broker:
+            await asyncio.to_thread(app.hang, job)
+        async with app.broker:
+            second = await job.aenqueue("next")
+            assert "exceeded its timeout" in await asyncio.to_thread(second.why_waiting)
+            app.finish.set()
+            await second.aresult(TIMEOUT_S)
+
+    with ExitStack() as stack:
+        if role == "client":
+            stack.enter_context(Broker(path, role="host")).wait_until_served()
+        app = Application(Broker(path, durability="normal", grace=0))
+        stack.callback(app.finish.set)
+        asyncio.run(main(app))
+    assert app.log == ["hang 1", "returned", "hang 2", "next 1"]
+
+
+@pytest.mark.parametrize("ending", ["kill", "exit", "cancel", "kill without a host"])
+def test_next_host_frees_the_keys_of_a_stopped_host(path, ending):
+    app = Application(Broker(path, role="host", durability="normal"))
+    with start_program(path, "worker") as worker, ExitStack() as stack:
+        stack.callback(app.broker.stop)
+        stack.callback(kill, worker)
+        lines_until(worker, "ready")
+        worker.stdin.write("stop\n")
+        worker.stdin.flush()
+        lines_until(worker, "stopped")
+        if ending == "kill without a host":
+            kill(worker)
+        second = app.start().using(ordering_key="k").enqueue("next")
+        (first,) = {each.id for each in app.broker.jobs.list()} - {second.id}
+        if ending != "kill without a host":
+            assert "exceeded its timeout" in second.why_waiting()
+            assert app.log == []
+        if ending == "cancel":
+            assert app.broker.get_job(first).cancel(force=True)
+        elif ending == "exit":
+            worker.stdin.close()
+        else:
+            kill(worker)
+        second.result(TIMEOUT_S)
+        if ending != "cancel":
+            assert app.log == ["hang 2", "next 1"]
+            failures = app.broker.get_job(first).status().failures
+            assert [each.error.type for each in failures] == ["Timeout"]
+        wait_until(lambda: not list(Path(path).parent.rglob("*.outcomes")))
+
+
 def test_stopped_client_that_keeps_keys_has_no_other_messages(host, client_app):
     app = client_app
     app.hang(app.start().using(ordering_key="k"))

@@ -21,7 +21,14 @@ from embedq.broker.refill import rebuild_index
 from embedq.broker.state import NO_TIMES, GroupState, Times
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
-from embedq.ipc.progress.table import Progress, decode_words, is_alive, read_slots, saved_results
+from embedq.ipc.progress.table import (
+    OUTCOMES_SUFFIX,
+    Progress,
+    decode_words,
+    is_alive,
+    read_slots,
+    saved_results,
+)
 from embedq.ipc.progress.times import read_times
 from embedq.ipc.progress.tracker import HOST_TOKEN_PREFIX
 from embedq.lifecycle import Outcome
@@ -54,12 +61,21 @@ def recover_progress(
     if engine.path == ":memory:":
         return
     try:
+        _adopt_timed_out_calls(engine)
         _recover_sessions(engine, redact)
     except (OSError, EmbedqError) as error:
         if strict:
             raise
         # The IPC server and maintenance try again.
         _log.warning("cannot recover the open deliveries of %s: %s", engine.path, error)
+
+
+def _adopt_timed_out_calls(engine: Engine) -> None:
+    for folder in runtime_dir.progress_dirs(engine.path):
+        for path in sorted(folder.glob(f"*{OUTCOMES_SUFFIX}")):
+            from embedq.ipc.host import timed_out_leases  # noqa: PLC0415  # rarely needed
+
+            timed_out_leases.adopt(engine, path)
 
 
 def _recover_sessions(engine: Engine, redact: Redact | None) -> None:

@@ -42,6 +42,8 @@ from embedq.support.locks import new_lock
 SUFFIX: Final = ".marks"
 #: The suffixes of the files that a table can have beside it.
 RECORD_SUFFIXES: Final = (RESULTS, TIMES)
+#: The suffix of a file that outlives its table. See `timed_out_leases`.
+OUTCOMES_SUFFIX: Final = ".outcomes"
 
 #: A client can hold more deliveries than this. Those without a slot count as started.
 SLOTS: Final = 4096
