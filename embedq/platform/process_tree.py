@@ -14,16 +14,25 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from embedq.platform.processes import has_exited, process_table
+from embedq.platform.processes import has_exited, latest_pid, process_table
 from embedq.platform.signals import KILL, send_signal
 
 #: Subprocesses get `_EXIT_POLLS * _EXIT_POLL_S` seconds between SIGTERM and SIGKILL.
 _EXIT_POLLS: Final = 4
 _EXIT_POLL_S: Final = 0.05
+#: Start times are coarse. Within this time of an attempt's start, the order of the ids decides.
+_UNCERTAIN_S: Final = 0.1
+#: Ids wrap around, so one that is lower than another by more than this is not known to be older.
+_MAX_PID_DISTANCE: Final = 10_000
 
 
-def descendants(roots: Collection[int], max_age_s: float = math.inf) -> set[int]:
-    """Return the live descendants of `roots` that started in the last `max_age_s` seconds."""
+def descendants(
+    roots: Collection[int], max_age_s: float = math.inf, after_pid: int = 0
+) -> set[int]:
+    """Return the live descendants of `roots` that started in the last `max_age_s` seconds.
+
+    `after_pid` is the result of `latest_pid` at the beginning of that time.
+    """
     children = defaultdict(list)
     for process in process_table():
         children[process.parent].append(process)
@@ -32,7 +41,9 @@ def descendants(roots: Collection[int], max_age_s: float = math.inf) -> set[int]
     while pending:
         for process in children.pop(pending.pop(), ()):
             pending.append(process.pid)
-            if process.age_s <= max_age_s:
+            is_uncertain = process.age_s > max_age_s - _UNCERTAIN_S
+            is_older = is_uncertain and 0 <= after_pid - process.pid < _MAX_PID_DISTANCE
+            if process.age_s <= max_age_s and not is_older:
                 found.add(process.pid)
     return found
 
@@ -76,6 +87,11 @@ class SubprocessCleanup:
         self._preexisting = descendants([os.getpid()])
         # Remembered because a process leaves the tree when its parent exits.
         self._terminated: set[int] = set()
+        self._pid_before_attempt = 0
+
+    def begin_attempt(self) -> None:
+        """Record which subprocesses belong to earlier attempts."""
+        self._pid_before_attempt = latest_pid()
 
     def preexisting_ages(self) -> dict[int, float]:
         """Return the remaining subprocesses that precede all attempts, for `still_running`."""
@@ -89,7 +105,8 @@ class SubprocessCleanup:
 
     def terminate(self, attempt_age_s: float, notify: Callable[[], object] = bool) -> None:
         """Send SIGTERM to the current attempt's subprocesses, if any, after calling `notify`."""
-        found = descendants([os.getpid(), *self._terminated], attempt_age_s) - self._preexisting
+        roots = [os.getpid(), *self._terminated]
+        found = descendants(roots, attempt_age_s, self._pid_before_attempt) - self._preexisting
         if found:
             notify()
         send_signal(found - self._terminated, signal.SIGTERM)

@@ -298,8 +298,6 @@ def test_replacement_ends_only_the_subprocesses_of_the_start_up(start):
     note("may stop")
     _, jobs = start(has_hooks=True)
     jobs["other"].enqueue("launch").result(TIMEOUT_S)
-    # The start times of processes are coarse, so the next call must not follow immediately.
-    jobs["other"].using(delay=0.2).enqueue("return").result(TIMEOUT_S)
     jobs["work"].using(timeout=0.1).enqueue("block")
     next_pid(jobs)
     first = ["start with 0 tools", "stop with 1 tools", "exit with 1 tools"]

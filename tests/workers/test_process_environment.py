@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -218,3 +219,17 @@ if __name__ == "__main__":
 """
     (tmp_path / "app.py").write_text(source)
     processes.run([sys.executable, str(tmp_path / "app.py")], cwd=tmp_path, timeout=60, check=True)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux")
+def test_cleanup_spares_a_subprocess_that_directly_precedes_the_attempt():
+    command = ["sleep", "60"]
+    cleanup = process_tree.SubprocessCleanup()
+    with subprocess.Popen(command) as earlier:
+        began = time.monotonic()
+        cleanup.begin_attempt()
+        with subprocess.Popen(command) as own:
+            cleanup.terminate(time.monotonic() - began)
+            earlier.kill()
+            own.kill()
+    assert (earlier.returncode, own.returncode) == (-signal.SIGKILL, -signal.SIGTERM)

@@ -114,6 +114,18 @@ def has_ended(pidfd: int) -> bool:
     return bool(poll.poll(0))
 
 
+def latest_pid() -> int:
+    """Return the latest process id that Linux has assigned, if this process has children, or 0."""
+    if sys.platform != "linux":
+        return 0
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # This reaps no child.
+        with open("/proc/loadavg", "rb", buffering=0) as file:  # noqa: PTH123  # faster
+            return int(file.read(128).split()[-1])
+    except OSError:
+        return 0
+
+
 def process_table() -> list[ProcessEntry]:
     """List all processes except zombies; return an empty list if the table is unreadable."""
     try:

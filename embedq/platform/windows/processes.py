@@ -128,6 +128,10 @@ def has_ended(pidfd: int) -> bool:
     raise ValueError(f"{pidfd} was not returned by watch_process")
 
 
+def latest_pid() -> int:
+    return 0
+
+
 def process_table() -> list[ProcessEntry]:
     now = c_uint64()
     api.GetSystemTime(byref(now))  # first, because the caller compares ages with its own clock
