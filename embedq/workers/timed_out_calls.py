@@ -88,6 +88,8 @@ class TimedOutCall:
 
     def hand_over(self, runner: Runner) -> int:
         """Let the call keep its keys after a drain. Return the number of messages that do."""
+        if self._report_at == -math.inf:  # The drain has just abandoned the call.
+            self._request(runner, math.inf, bool)
         with self._lock:
             seqs = self.kept
             kept = [pair for pair in self.pending if pair[0].seq in seqs]
