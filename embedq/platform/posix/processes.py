@@ -122,7 +122,7 @@ def latest_pid() -> int:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # This reaps no child.
         with open("/proc/loadavg", "rb", buffering=0) as file:  # noqa: PTH123  # faster
             return int(file.read(128).split()[-1])
-    except OSError:
+    except (OSError, IndexError, ValueError):  # A container can mask the file.
         return 0
 
 
