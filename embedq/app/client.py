@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,7 +12,7 @@ from embedq.access.location import locate
 from embedq.app.failed_exit import crash_settlements
 from embedq.app.failover import Failover, HostHandle
 from embedq.app.host import Host
-from embedq.app.kept_leases import KeptLeases
+from embedq.app.kept_leases import KeptLeases, lingering_hosts
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc.routes import IN_PROCESS
@@ -295,6 +296,8 @@ class Client:
         Both wait in the background for the calls that keep their keys after a timeout.
         """
         is_deferred = False
+        if self._failover is not None and self._failover.host is not None:
+            lingering_hosts[self._host_key] = self._failover  # until `_disconnect`
         try:
             self._loader.stop()
             if not self._shared:
@@ -305,7 +308,13 @@ class Client:
             elif self._failover is not None and self._failover.host is None:
                 self._failover.close()
 
+    @property
+    def _host_key(self) -> tuple[int, str]:
+        return os.getpid(), locate(self.path).identity
+
     def _disconnect(self) -> None:
+        if self._failover is not None and lingering_hosts.get(self._host_key) is self._failover:
+            lingering_hosts.pop(self._host_key, None)
         try:
             if not self._shared:
                 self.backend.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import sys
 import threading
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 from embedq.access.location import locate
 from embedq.app.failed_exit import crash_settlements
 from embedq.app.host_preference import Handover
-from embedq.app.kept_leases import KeptLeases
+from embedq.app.kept_leases import KeptLeases, close_lingering_host
 from embedq.app.settings import NO_ENDPOINT, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from embedq.broker.engine import Engine
     from embedq.broker.redaction import Redact
     from embedq.broker.state import Lease
+    from embedq.ipc.host.progress_recovery import Postpone
     from embedq.ipc.host.router import TcpConfig
     from embedq.ipc.host.server import Server
     from embedq.ipc.protocol import BusyWorkers, Request, Response, WorkerExit
@@ -54,6 +56,7 @@ def open_server(
     clock: Clock | None = None,
     redact: Redact | None = None,
     on_empty: Callable[[bool], None] = lambda _: None,
+    postpone: Postpone = operator.call,
 ) -> tuple[Engine, Server]:
     """Open the engine and create its IPC server without starting it.
 
@@ -64,7 +67,7 @@ def open_server(
 
     load_lazy_modules()
     tcp = None if endpoint == NO_ENDPOINT else _tcp_config(endpoint, keys)
-    engine = _open_engine(path, durability, limits, clock, redact)
+    engine = _open_engine(path, durability, limits, clock, redact, postpone=postpone)
     try:
         if locate(path).is_postgres and endpoint != NO_ENDPOINT:
             store = cast("PostgresStore", engine.store)
@@ -76,7 +79,13 @@ def open_server(
 
 
 def _open_engine(
-    path: str, durability: Durability, limits: Limits, clock: Clock | None, redact: Redact | None
+    path: str,
+    durability: Durability,
+    limits: Limits,
+    clock: Clock | None,
+    redact: Redact | None,
+    *,
+    postpone: Postpone,
 ) -> Engine:
     from embedq.broker.host import open_engine  # noqa: PLC0415
     from embedq.ipc.host.progress_recovery import recover_progress  # noqa: PLC0415
@@ -91,7 +100,7 @@ def _open_engine(
         survivors=previous_sessions(path),
     )
     try:
-        recover_progress(engine, redact)
+        recover_progress(engine, redact, postpone=postpone)
         engine.maintenance.start()
     except BaseException:
         engine.close()
@@ -158,6 +167,10 @@ class Host:
         self._busy_workers: BusyWorkers = frozenset
         #: The store of an in-memory broker, which stays readable after `close`.
         self.memory: RetainedMemoryStore | None = None
+        #: The steps of the recovery that wait for `serve`, so that listeners get their events.
+        self._postponed_steps: list[Callable[[], None]] = []
+        if settings.role == "host":  # Any other role connects to the host that it finds.
+            close_lingering_host(settings.location.identity)
         if settings.location.is_memory:
             from embedq.broker.engine import Engine  # noqa: PLC0415
             from embedq.storage import retained_memory  # noqa: PLC0415
@@ -172,7 +185,12 @@ class Host:
                 import concurrent.futures.thread  # noqa: F401, PLC0415
 
             self.backend = _open_engine(
-                settings.path, settings.durability, limits, clock, settings.redact
+                settings.path,
+                settings.durability,
+                limits,
+                clock,
+                settings.redact,
+                postpone=self._postponed_steps.append,
             )
             self._delay, self._path = threading.Event(), settings.path
         else:
@@ -185,6 +203,7 @@ class Host:
                 public_endpoint=settings.public_endpoint,
                 clock=clock,
                 redact=settings.redact,
+                postpone=self._postponed_steps.append,
             )
         self.path = self.backend.path
         #: Identifies this process as the supervisor of its worker processes.
@@ -197,6 +216,8 @@ class Host:
 
     def serve(self) -> None:
         """Start the server in the background, because loading ZeroMQ takes about 50 ms."""
+        while self._postponed_steps:
+            self._postponed_steps.pop()()
         if self._server is not None or self._delay is not None:
             thread = threading.Thread(
                 target=self._start_server, name="embedq-ipc-start", daemon=True

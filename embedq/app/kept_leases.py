@@ -18,6 +18,7 @@ from embedq.errors import EmbedqError
 from embedq.support.fork import is_multiprocessing_child
 
 if TYPE_CHECKING:
+    from embedq.app.failover import Failover
     from embedq.broker.backend import Backend
     from embedq.broker.engine import Engine
     from embedq.broker.state import Lease
@@ -26,6 +27,17 @@ if TYPE_CHECKING:
 
 #: Seconds between the checks of whether a call or its leases have ended.
 _POLL_S: Final = 0.1
+
+#: The stopped clients that still host a database, by process id and the database's identity.
+lingering_hosts: dict[tuple[int, str], Failover] = {}
+
+
+def close_lingering_host(identity: str) -> None:
+    """Free a database for a new host of this process. The stopped client reconnects to it."""
+    failover = lingering_hosts.get((os.getpid(), identity))
+    if failover is not None and failover.host is not None:  # It has no host during a takeover.
+        lingering_hosts.pop((os.getpid(), identity), None)
+        failover.close()
 
 
 def _is_exiting() -> bool:
@@ -60,6 +72,8 @@ class KeptLeases:
         self._lock = threading.RLock()
         #: Set once a client's disconnect waits for the calls.
         self._disconnect: Callable[[], object] | None = None
+        #: Set once a host has left calls to the next host.
+        self._closed_engine: Engine | None = None
 
     def add(self, outcomes: Settlements, is_running: Callable[[], bool]) -> bool:
         """Keep the leases of a call until it has ended. Return whether that is possible.
@@ -118,6 +132,30 @@ class KeptLeases:
         if any(call.keeps_keys for call in self._calls):
             getattr(threading, "_shutdown")()  # noqa: B009
         self._end_all()
+        self._commit_without_host()
+
+    def _commit_without_host(self) -> None:
+        """At the exit of a stopped host, commit its outcomes unless the database has a new host.
+
+        Otherwise a dead letter would be missing, and its event delayed, until the next start.
+        """
+        closed, self._closed_engine = self._closed_engine, None
+        if closed is None or os.getpid() != self._pid:
+            return
+        from embedq.broker.host import open_engine  # noqa: PLC0415
+        from embedq.ipc.host import progress_recovery  # noqa: PLC0415
+
+        path, clock, limits = closed.path, closed.clock, closed.limits
+        with suppress(OSError, EmbedqError):  # The next host commits them.
+            # The application may have deleted the database, which must not be created again.
+            if not (progress_recovery.outcome_files(path) and os.path.exists(path)):  # noqa: PTH110
+                return
+            with open_engine(path, clock=clock, limits=limits, maintenance=False) as engine:
+                engine.redact, engine.events.hide = closed.redact, closed.events.hide
+                for listener, queue in closed.events._listeners.get("dead", ()):  # noqa: SLF001
+                    engine.events.on("dead", listener, queue=queue)
+                self._end_all()
+                progress_recovery.recover_progress(engine, closed.redact)
 
     def _end_finished(self) -> None:
         """End the calls that need no keys after the broker has closed."""
@@ -151,4 +189,7 @@ class KeptLeases:
                     call.end = timed_out_leases.leave(engine, call.outcomes)
                 except (OSError, EmbedqError):  # On a full disk, the attempt ends now.
                     self._end([call])
+            if self._calls and self._closed_engine is None:
+                self._closed_engine = engine
+                atexit.register(self._commit_without_host)
             return self._leases()

@@ -1,6 +1,7 @@
 """A call that runs past its timeout keeps its keys until it returns or its process ends."""
 
 import asyncio
+import json
 import multiprocessing
 import sys
 import threading
@@ -22,8 +23,9 @@ from embedq import (
     current_job,
     step,
 )
+from embedq.app.database_copy import copy_database
 from embedq.cli.commands.doctor_workers import check_workers
-from embedq.workers import task_pool, thread_pool, timed_out_calls
+from embedq.workers import shutdown, task_pool, thread_pool, timed_out_calls
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, kill, lines_until, run
 
@@ -320,6 +322,102 @@ def test_next_host_frees_the_keys_of_a_stopped_host(path, ending):
             failures = app.broker.get_job(first).status().failures
             assert [each.error.type for each in failures] == ["Timeout"]
         wait_until(lambda: not list(Path(path).parent.rglob("*.outcomes")))
+
+
+def run_script(path, ending):
+    """Return the lines of output of `timed_out_script`."""
+    command = [sys.executable, Path(__file__).with_name("timed_out_script.py"), path, ending]
+    result = run(command, check=True, capture_output=True, text=True)
+    assert "Traceback" not in result.stderr
+    return result.stdout.splitlines()
+
+
+def test_exit_of_a_stopped_host_commits_the_outcome(path):
+    assert run_script(path, "exit") == ["dead"]
+    command = [sys.executable, "-m", "embedq", "dead", "list", "--json", "--db", path]
+    letter = json.loads(run(command, check=True, capture_output=True, text=True).stdout)
+    assert "max_attempts" in str(letter)
+
+
+def test_exit_of_a_stopped_host_does_not_create_a_deleted_database(tmp_path):
+    run_script(tmp_path / "folder" / "q.db", "delete")
+    assert not (tmp_path / "folder").exists()
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_next_host_reports_the_outcome_that_a_dead_process_has_left(path, tmp_path, is_copied):
+    assert run_script(path, "os._exit") == []
+    if is_copied:
+        copy_database(str(path), path := str(tmp_path / "copy.db"), lambda *_: None)
+    broker, events = Broker(path, durability="normal"), []
+    broker.on("dead", events.append)
+    with broker:
+        (job,) = broker.jobs.list()
+        assert [each.error.type for each in broker.get_job(job.id).status().failures] == [
+            "Timeout"
+        ]
+    assert is_copied or len(events) == 1
+
+
+@pytest.mark.parametrize("pool", ["thread", "task"])
+@pytest.mark.parametrize("key", ["k", None])
+def test_stop_directly_after_the_timeout_keeps_only_keys(app, location, monkeypatch, pool, key):
+    for module in (thread_pool, task_pool):
+        monkeypatch.setattr(module, "CANCEL_GRACE_S", TIMEOUT_S)
+    has_timed_out = threading.Event()
+    app.broker.on("handler_timeout", lambda _: has_timed_out.set())
+    handle = app.start(pool).using(timeout=0.2, ordering_key=key).enqueue("hang")
+    assert has_timed_out.wait(TIMEOUT_S)
+    report = app.broker.stop(0)
+    assert (report.stuck, report.released, report.unconfirmed) == (1, 0, 0)
+    with Broker(location, durability="normal") as broker:
+        handle = broker.get_job(handle.id)
+        # The own loop of a stopped broker is closed, which ends its tasks.
+        if pool == "thread" or key is None:
+            assert handle.status().state == ("running" if key else "retrying")
+        app.finish.set()
+        failures = wait_until(lambda: handle.status().failures)
+        assert [each.error.type for each in failures] == ["Timeout"]
+
+
+def test_coroutine_that_blocks_past_its_timeout_keeps_its_keys_after_stop(path, monkeypatch):
+    monkeypatch.setattr(shutdown, "SETTLE_TIMEOUT_S", 0.05)
+    app = Application(Broker(path, durability="normal"))
+
+    @app.broker.job(name="work", queue="q", retry=AT_ONCE, timeout=0.2)
+    async def work(name: str):
+        app.work(name)
+
+    with ExitStack() as stack:
+        stack.callback(app.finish.set)
+        app.broker.start()
+        first = work.using(ordering_key="k").enqueue("hang")
+        wait_until(lambda: app.log)
+        report = app.broker.stop(0)  # This takes longer than the timeout.
+        assert (report.stuck, report.released, report.unconfirmed) == (1, 0, 0)
+        stack.enter_context(app.broker)
+        second = work.using(ordering_key="k", timeout=TIMEOUT_S).enqueue("next")
+        assert app.broker.get_job(first.id).status().state == "running"
+        app.finish.set()
+        second.result(TIMEOUT_S)
+    assert app.log == ["hang 1", "returned", "hang 2", "next 1"]
+
+
+def test_broker_with_the_host_role_can_restart_while_a_call_keeps_its_keys(location):
+    app = Application(Broker(location, role="host", durability="normal"))
+    with ExitStack() as stack:
+        stack.callback(app.broker.stop)
+        stack.callback(app.finish.set)
+        job = app.start().using(ordering_key="k")
+        app.hang(job)
+        app.broker.stop(0)
+        app.broker.start()
+        second = job.enqueue("next")
+        job.using(ordering_key="other").enqueue("free").result(TIMEOUT_S)
+        assert second.why_waiting()
+        app.finish.set()
+        second.result(TIMEOUT_S)
+    assert app.log == ["hang 1", "free 1", "returned", "hang 2", "next 1"]
 
 
 def test_stopped_client_that_keeps_keys_has_no_other_messages(host, client_app):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+import operator
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from embedq.broker.acks import save_results_op
@@ -47,9 +49,16 @@ _OUTCOME_LOST: Final = ErrorInfo.capped(
 #: A network client cannot have crashed the process that sent it a message.
 _RUNNING: Final = {Progress.STARTED: Outcome.CRASHED, Progress.LISTENER: Outcome.TIMED_OUT}
 
+#: Receives a step of the recovery that emits events, and calls it once the listeners are attached.
+Postpone = Callable[[Callable[[], None]], object]
+
 
 def recover_progress(
-    engine: Engine, redact: Redact | None = None, *, strict: bool = False
+    engine: Engine,
+    redact: Redact | None = None,
+    *,
+    strict: bool = False,
+    postpone: Postpone = operator.call,
 ) -> None:
     """Settle the open deliveries of exited processes. Call before the first claim.
 
@@ -61,7 +70,7 @@ def recover_progress(
     if engine.path == ":memory:":
         return
     try:
-        _adopt_timed_out_calls(engine)
+        _adopt_timed_out_calls(engine, postpone)
         _recover_sessions(engine, redact)
     except (OSError, EmbedqError) as error:
         if strict:
@@ -70,12 +79,17 @@ def recover_progress(
         _log.warning("cannot recover the open deliveries of %s: %s", engine.path, error)
 
 
-def _adopt_timed_out_calls(engine: Engine) -> None:
-    for folder in runtime_dir.progress_dirs(engine.path):
-        for path in sorted(folder.glob(f"*{OUTCOMES_SUFFIX}")):
-            from embedq.ipc.host import timed_out_leases  # noqa: PLC0415  # rarely needed
+def outcome_files(database: str) -> list[Path]:
+    """Return the files with the outcomes of timed-out calls. See `timed_out_leases`."""
+    folders = runtime_dir.progress_dirs(database)
+    return sorted(path for folder in folders for path in folder.glob(f"*{OUTCOMES_SUFFIX}"))
 
-            timed_out_leases.adopt(engine, path)
+
+def _adopt_timed_out_calls(engine: Engine, postpone: Postpone) -> None:
+    for path in outcome_files(engine.path):
+        from embedq.ipc.host import timed_out_leases  # noqa: PLC0415  # rarely needed
+
+        postpone(timed_out_leases.adopt(engine, path))
 
 
 def _recover_sessions(engine: Engine, redact: Redact | None) -> None:

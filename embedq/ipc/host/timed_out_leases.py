@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -55,16 +56,25 @@ def leave(engine: Engine, pairs: SettlePairs) -> Callable[[], None]:
     return table.close
 
 
-def adopt(engine: Engine, path: Path) -> None:
-    """Take over the leases in a file of `leave`. Call it before any other recovery."""
+def adopt(engine: Engine, path: Path) -> Callable[[], None]:
+    """Take over the leases in a file of `leave`. Call it before any other recovery.
+
+    Returns the function that commits the outcomes, at once or when the call has ended.
+    """
     try:
         outcomes = msgspec.msgpack.decode(path.read_bytes(), type=_Outcomes)
     except msgspec.DecodeError:  # After a power loss, the attempt counts as a crash.
         outcomes = _Outcomes(0, {})
-    pairs = _reissue(engine, outcomes)
-    if not _finish_if_ended(engine, path, pairs):
-        arguments = (engine, path, pairs)
-        threading.Thread(target=_wait, args=arguments, name="embedq-adopted", daemon=True).start()
+    return partial(_finish, engine, path, _reissue(engine, outcomes))
+
+
+def _finish(engine: Engine, path: Path, pairs: SettlePairs) -> None:
+    with suppress(OSError, EmbedqError):  # The thread tries again.
+        if _finish_if_ended(engine, path, pairs):
+            return
+    wait = partial(_wait, engine, path, pairs)
+    with suppress(RuntimeError):  # The interpreter is exiting, so the next host waits instead.
+        threading.Thread(target=wait, name="embedq-adopted", daemon=True).start()
 
 
 def _reissue(engine: Engine, outcomes: _Outcomes) -> SettlePairs:
