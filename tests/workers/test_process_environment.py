@@ -1,5 +1,6 @@
 """Process pools with subprocesses, forks, a daemonic parent and a deleted working directory."""
 
+import io
 import os
 import signal
 import subprocess
@@ -233,3 +234,12 @@ def test_cleanup_spares_a_subprocess_that_directly_precedes_the_attempt():
             earlier.kill()
             own.kill()
     assert (earlier.returncode, own.returncode) == (-signal.SIGKILL, -signal.SIGTERM)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only on Linux")
+def test_latest_pid_is_unknown_if_its_file_is_masked(monkeypatch):
+    from embedq.platform.posix import processes as posix  # noqa: PLC0415
+
+    monkeypatch.setattr(posix, "open", lambda *_, **__: io.BytesIO(), raising=False)
+    with subprocess.Popen(["true"]):
+        assert posix.latest_pid() == 0
