@@ -6,7 +6,7 @@ import operator
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
@@ -157,6 +157,8 @@ class Host:
 
     #: While the start of the server is delayed: setting it ends the delay.
     _delay: threading.Event | None = None
+    #: The steps of the recovery that wait for `serve`, so that listeners get their events.
+    _postponed_steps: Sequence[Callable[[], None]] = ()
     _closing = False
     _is_served = _is_postponed = False
     route = IN_PROCESS
@@ -167,8 +169,8 @@ class Host:
         self._busy_workers: BusyWorkers = frozenset
         #: The store of an in-memory broker, which stays readable after `close`.
         self.memory: RetainedMemoryStore | None = None
-        #: The steps of the recovery that wait for `serve`, so that listeners get their events.
-        self._postponed_steps: list[Callable[[], None]] = []
+        steps: list[Callable[[], None]] = []
+        self._postponed_steps = steps
         if settings.role == "host":  # Any other role connects to the host that it finds.
             close_lingering_host(settings.location.identity)
         if settings.location.is_memory:
@@ -190,7 +192,7 @@ class Host:
                 limits,
                 clock,
                 settings.redact,
-                postpone=self._postponed_steps.append,
+                postpone=steps.append,
             )
             self._delay, self._path = threading.Event(), settings.path
         else:
@@ -203,7 +205,7 @@ class Host:
                 public_endpoint=settings.public_endpoint,
                 clock=clock,
                 redact=settings.redact,
-                postpone=self._postponed_steps.append,
+                postpone=steps.append,
             )
         self.path = self.backend.path
         #: Identifies this process as the supervisor of its worker processes.
@@ -216,8 +218,9 @@ class Host:
 
     def serve(self) -> None:
         """Start the server in the background, because loading ZeroMQ takes about 50 ms."""
-        while self._postponed_steps:
-            self._postponed_steps.pop()()
+        steps, self._postponed_steps = self._postponed_steps, ()
+        for step in steps:
+            step()
         if self._server is not None or self._delay is not None:
             thread = threading.Thread(
                 target=self._start_server, name="embedq-ipc-start", daemon=True
