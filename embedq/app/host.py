@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from embedq.ipc.runtime_dir import HostInfo
     from embedq.storage.postgres.store import PostgresStore
     from embedq.storage.retained_memory import RetainedMemoryStore
+    from embedq.workers.invocation import KeepCall
 
 #: How long a host without consumers waits before it starts its IPC server. Loading asyncio and
 #: ZeroMQ would otherwise add a third to the run time of a script that puts a message and exits.
@@ -163,6 +164,8 @@ class Host:
     _is_served = _is_postponed = False
     route = IN_PROCESS
     wants_lock = False
+    #: See `ConsumerManager.keep_call`. Data in memory or in a sandbox has no next host.
+    keep_call: KeepCall | None = None
 
     def __init__(self, settings: Settings, clock: Clock | None, limits: Limits) -> None:
         self._server: Server | None = None
@@ -213,8 +216,8 @@ class Host:
         self._startup: threading.Thread | None = None
         self._loader = DelayedLoader()
         self._kept_leases = KeptLeases(self.backend)
-        #: See `ConsumerManager.keep_call`. Data in memory has no next host.
-        self.keep_call = self._kept_leases.add if self.memory is None else None
+        if self.memory is None:
+            self.keep_call = self._kept_leases.add
 
     def serve(self) -> None:
         """Start the server in the background, because loading ZeroMQ takes about 50 ms."""

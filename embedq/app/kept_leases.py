@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from embedq.errors import EmbedqError
 from embedq.support.fork import is_multiprocessing_child
+from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
     from embedq.app.failover import Failover
@@ -69,7 +70,7 @@ class KeptLeases:
         self._backend = backend
         self._calls: list[_KeptCall] = []
         self._pid = os.getpid()
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         #: Set once a client's disconnect waits for the calls.
         self._disconnect: Callable[[], object] | None = None
         #: Set once a host has left calls to the next host.

@@ -238,7 +238,7 @@ def test_cleanup_spares_a_subprocess_that_directly_precedes_the_attempt():
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux")
 def test_latest_pid_is_unknown_if_its_file_is_masked(monkeypatch):
-    from embedq.platform.posix import processes as posix  # noqa: PLC0415
+    from embedq.platform.posix import processes as posix
 
     monkeypatch.setattr(posix, "open", lambda *_, **__: io.BytesIO(), raising=False)
     with subprocess.Popen(["true"]):
