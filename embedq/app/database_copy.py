@@ -19,7 +19,7 @@ from embedq.access.location import locate
 from embedq.broker.host import open_engine
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreInUse
 from embedq.ipc import runtime_dir
-from embedq.ipc.host.progress_recovery import recover_progress
+from embedq.ipc.host.progress_recovery import outcome_files, recover_progress
 from embedq.ipc.progress.table import RECORD_SUFFIXES, is_alive
 from embedq.platform.permissions import make_private_folder
 from embedq.platform.retry import remove_tree
@@ -61,7 +61,8 @@ def copy_database(source: str, target: str, progress: Progress) -> CopyReport:
         warnings = original.check(progress) if isinstance(original, file.FileSource) else []
         reader = original
         is_outdated = isinstance(original, file.FileSource) and not original.is_current()
-        needs_recovery = _needs_recovery(original, has_tables=bool(tables))
+        has_tables = bool(tables or outcome_files(source))
+        needs_recovery = _needs_recovery(original, has_tables=has_tables)
         if is_outdated or needs_recovery:
             staged = folder / "source.db"
             _stage(original, staged, progress)
@@ -178,6 +179,8 @@ def _recover(staged: Path, source: str, lock_record: bytes, tables: dict[bytes, 
         with suppress(FileNotFoundError):
             shutil.copy(f"{source}.fatal", f"{staged}.fatal")
     folder = runtime_dir.create_runtime_dir(runtime_dir.progress_dirs(staged)[0])
+    for path in outcome_files(source):
+        shutil.copy(path, folder)
     for path in tables.values():
         shutil.copy(path, folder)
         for suffix in RECORD_SUFFIXES:
