@@ -6,8 +6,10 @@ kept until the reader commits a later offset, the group is removed, or its maxim
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator, Sequence
 from itertools import chain
+from typing import Final
 
 from embedq.broker.batching import Batches, run_batches, seq_ranges
 from embedq.broker.call_records import commit_recorded, with_record
@@ -19,6 +21,12 @@ from embedq.errors import InvalidOption, MessagesGone, invalid_value
 from embedq.names import check_group_name
 from embedq.storage.ops import AdvanceOffset, MarkOffsetGroup, Op, PruneScanned, Rewind
 from embedq.storage.writer import Task
+from embedq.support.log_entries import LogEntry
+
+UNSETTLED_HINT: Final = (
+    "a Spark stream without the option `group` reads messages but does not settle them; give the "
+    "stream a `group`, or register a consumer"
+)
 
 
 class DeclareOffsetGroupTask(DeclareGroupTask):
@@ -147,10 +155,12 @@ def expire_read_messages(engine: Core) -> Batches:
     """Delete messages that only offset groups have read, once their retention has expired."""
     for queue in list(engine.queues.values()):
         offset_group = next((group for group in queue.groups if group.hold_ms is not None), None)
-        retain = queue.policy.retain_ms
-        if retain is None or offset_group is None:
+        if (retain := queue.policy.retain_ms) is None:
             continue
         cutoff = engine.now_ms() - retain
+        if offset_group is None:
+            _warn_if_unsettled(engine, queue, cutoff)
+            continue
         # An offset group has no history, so its `retired` field holds the last seq scanned.
         read = min(group.floor for group in queue.groups)
         upto = engine.store.put_before(queue.id, offset_group.retired, read, cutoff)
@@ -161,6 +171,25 @@ def expire_read_messages(engine: Core) -> Batches:
                 break
             yield RemoveSettledTask(queue, PruneScanned(queue.id, after, until, cutoff))
             offset_group.retired = until
+
+
+def _warn_if_unsettled(engine: Core, queue: QueueState, cutoff: int) -> None:
+    """Log once that a queue without groups has a message that is older than its retention."""
+    if queue.groups or not queue.stored or queue.has_logged_unsettled:
+        return
+    oldest = queue.first_put_at(engine.store, queue.floor)
+    if oldest is not None and oldest < cutoff:
+        queue.has_logged_unsettled = True
+        text = f"{describe_unsettled(queue.name)}; {UNSETTLED_HINT}"
+        engine.events.log(LogEntry("embedq", logging.WARNING, text, fields={"queue": queue.name}))
+
+
+def describe_unsettled(queue: str) -> str:
+    """Explain why a queue that has `retain=` and no group never deletes a message."""
+    return (
+        f"queue {queue!r} has no consumer group, so its messages are never deleted: retain= "
+        "applies only to messages that a group has settled"
+    )
 
 
 class SeekTask(Task):

@@ -42,6 +42,21 @@ def received(engine: Engine, name: str) -> list[Notice]:
     return reported
 
 
+def test_retained_queue_without_a_group_is_logged_once_after_its_retention(
+    engine: Engine, clock: VirtualClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in ("streamed", "held"):
+        engine.put(engine.queue(name, QueuePolicy(retain_ms=60_000)), b"body")
+    engine.admin.feed_register("held", "spark")
+    put(engine, 1)
+    for seconds, expected in ((30, 0), (60, 1), (60, 1)):
+        clock.advance(seconds)
+        engine.maintenance.run_once()
+        engine.events.flush()
+        logged = [text for text in caplog.messages if "Spark stream" in text]
+        assert ["'streamed'" in text for text in logged] == [True] * expected
+
+
 def test_settled_messages_are_held_until_the_offset_passes_them(engine: Engine) -> None:
     queue = engine.existing_queue("orders")
     group = engine.group(queue)

@@ -175,6 +175,17 @@ def test_doctor_reports_dead_letters_and_full_paused_or_unconsumed_queues(embedq
     assert not any("@zbus" in text for text in findings(report))
 
 
+def test_doctor_explains_why_a_retained_queue_without_a_group_grows(embedq):
+    with open_engine(embedq.db, maintenance=False) as engine:
+        for name, retain_ms in (("old", 1000), ("recent", 86_400_000)):
+            engine.put(engine.queue(name, QueuePolicy(retain_ms=retain_ms)), b"x")
+        embedq.sql(engine, "UPDATE msg SET put_at=put_at-60000")
+    report = embedq.json("doctor")
+    assert any("'old' has no consumer group" in text for text in findings(report, "warning"))
+    assert any("'recent' has 1 message" in text for text in findings(report, "note"))
+    assert sum("Spark stream" in str(finding) for finding in report["findings"]) == 2
+
+
 def test_doctor_reports_a_stuck_delivery_and_an_idle_group(embedq):
     with open_engine(embedq.db, maintenance=False) as engine:
         queue = engine.queue("q")

@@ -19,6 +19,7 @@ from embedq.access.observer import observe_host
 from embedq.access.status_reader import open_reader
 from embedq.access.view import StoreView
 from embedq.broker.monitoring.outbox_problems import outbox_problems
+from embedq.broker.offsets import UNSETTLED_HINT, describe_unsettled
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.commands.doctor_workers import check_spark_sessions, check_workers
@@ -417,6 +418,7 @@ def _check_contents(
     offset_groups = {(names.get(row.queue), row.name) for row in groups if row.hold_ms is not None}
     for queue in snapshot.queues:
         yield from _check_queue(queue)
+        yield from _check_missing_group(queue, snapshot.at_ms)
         for group in queue.groups:
             yield from _check_group(queue, group, snapshot, alive=alive)
             external = (queue.name, group.name) in offset_groups
@@ -481,11 +483,20 @@ def _check_queue(queue: QueueCount) -> Iterator[Finding]:
             "no group will receive, because its first group started at the end",
             'create a group with start="beginning" to consume them, or purge the queue',
         )
-    if queue.length and not queue.groups and not queue.name.startswith(_METADATA_PREFIX):
+
+
+def _check_missing_group(queue: QueueCount, now_ms: int) -> Iterator[Finding]:
+    """Report messages that no group will settle."""
+    if not queue.length or queue.groups or queue.name.startswith(_METADATA_PREFIX):
+        return
+    retain = queue.policy.retain_ms
+    if retain is not None and queue.oldest_at is not None and queue.oldest_at < now_ms - retain:
+        yield Finding(Severity.WARNING, describe_unsettled(queue.name), UNSETTLED_HINT)
+    else:
         yield Finding(
             Severity.NOTE,
             f"queue {queue.name!r} has {pluralize(queue.length, 'message')} but no consumer group",
-            "register a consumer, or purge the queue",
+            "register a consumer, or purge the queue" if retain is None else UNSETTLED_HINT,
         )
 
 
