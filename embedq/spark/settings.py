@@ -12,6 +12,7 @@ from typing import Final
 from embedq.errors import InvalidOption, short_repr
 from embedq.platform.processes import usable_cores
 from embedq.spark.home import linked_spark_home
+from embedq.spark.missing_text import arrow_defaults
 
 MASTER: Final = "spark.master"
 REMOTE: Final = "spark.remote"
@@ -97,10 +98,11 @@ def classic_settings(requested: Mapping[str, str]) -> dict[str, str]:
 
 def classic_defaults(master: str | None) -> dict[str, str]:
     """Return the master and the defaults for it."""
+    defaults = _DEFAULTS | arrow_defaults()
     if is_submitted():
-        return dict(_DEFAULTS)
+        return defaults
     cores = str(max(2, usable_cores()))  # at least two, so that jobs can overlap
-    defaults = {**_DEFAULTS, MASTER: master or f"local[{cores},{_TASK_ATTEMPTS}]"}
+    defaults[MASTER] = master or f"local[{cores},{_TASK_ATTEMPTS}]"
     if is_local(defaults):
         defaults |= {
             "spark.ui.enabled": "false",

@@ -193,3 +193,20 @@ def test_invalid_argument_is_named(spark, broker, argument, value):
     with pytest.raises(InvalidOption) as caught:
         eq.read(spark, **{"queue": broker.queue("q"), "schema": Line, argument: value})
     assert caught.value.details["argument"] == argument
+
+
+@pytest.mark.filterwarnings("ignore:createDataFrame attempted Arrow:UserWarning")
+@pytest.mark.parametrize("shape", ["concatenated", "plain", "mixed"])
+def test_missing_text_of_pandas_stays_missing(spark, shape):
+    """Each shape has failed with pandas 3: Arrow rejects "mixed", and before 4.3 the first."""
+    import pandas as pd
+
+    from embedq.spark.sessions import copy_session
+
+    frame = pd.DataFrame({"text": ["NaN", None], "other": ["x", 1 if shape == "mixed" else "y"]})
+    if shape == "concatenated":
+        frame = pd.concat([frame[:1], frame[1:]])
+    before = frame.copy()
+    for each in (spark, copy_session(spark)):
+        assert [row.text for row in each.createDataFrame(frame).collect()] == ["NaN", None]
+    assert frame.equals(before)
