@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from embedq.errors import InvalidOption, invalid_value
 from embedq.jobs.job import Job
 from embedq.jobs.named import NamedJob
 from embedq.payload import CONTENT_TYPES, JSON
+from embedq.spark.datasource.attempts import query_options
 from embedq.spark.datasource.options import invalid_option, parse_read_options, resolve_options
 from embedq.spark.datasource.scanner import check_outside_sandbox
 from embedq.spark.dependencies import require_data_source
@@ -90,7 +90,8 @@ def read_stream(
         schema: As for `read`.
         metadata: As for `read`.
         malformed: As for `read`.
-        **options: Read options. Without `group`, `startingOffsets` defaults to "latest".
+        **options: Read options. A new query starts at the oldest stored message or, with a
+            `group` that has committed an offset, after that offset.
 
     Returns:
         A streaming DataFrame with one row per message.
@@ -122,7 +123,8 @@ def write(
         schema: The type that the rows must match, as for `read`. Defaults to the queue's type or,
             for an untyped queue, to the DataFrame's schema.
         metadata: Message fields, such as "key" and "priority", mapped to columns or column names.
-        **options: Write options, such as `sinkId` and `batchId`.
+        **options: Write options, such as `sinkId` and `batchId`. In `foreachBatch`, each write to
+            a queue needs its own `sinkId`.
 
     Raises:
         MissingExtra: PySpark 4.0 or later is not installed.
@@ -133,20 +135,9 @@ def write(
     register(df.sparkSession)
     writer = _to_messages(df, _shape(queue, schema), metadata).write.format("embedq")
     settings = _write_options(queue, options)
-    if "batchid" in settings and (root := _checkpoint_of(df.sparkSession, settings["batchid"])):
-        settings["checkpointlocation"] = root
+    if "batchid" in settings:
+        settings |= query_options(df.sparkSession, settings["batchid"])
     writer.mode("append").options(**settings).save()
-
-
-def _checkpoint_of(spark: Any, batch: str) -> str | None:  # noqa: ANN401
-    """Return the checkpoint location of the query that runs this batch in the current thread."""
-    with suppress(Exception):  # these interfaces are internal, and Spark Connect lacks them
-        local = spark.sparkContext.getLocalProperty
-        if local("streaming.sql.batchId") == batch:
-            query = spark._jvm.java.util.UUID.fromString(local("sql.streaming.queryId"))  # noqa: SLF001
-            queries = spark._jsparkSession.sharedState().activeStreamingQueries()  # noqa: SLF001
-            return str(queries.get(query).resolvedCheckpointRoot())
-    return None
 
 
 def write_stream(

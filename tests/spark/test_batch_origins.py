@@ -42,13 +42,12 @@ def location(request, tmp_path):
 
 
 @pytest.mark.parametrize("rows", ["c d", "c"])
-def test_other_rows_with_the_same_offsets_only_cause_a_warning(location, tmp_path, caplog, rows):
+def test_other_rows_with_the_same_offsets_are_a_retry(location, tmp_path, caplog, rows):
     for attempt in ("a b", "b a", rows):
-        assert "skipping" not in caplog.text
         with Broker(location) as broker:
             publish(broker, 0, attempt, **plan(tmp_path / "query", 2))
             assert stored(broker) == [b"a", b"b"]
-    assert "use a distinct sinkId for each write" in caplog.text
+    assert "skipping" not in caplog.text
 
 
 def test_without_offsets_only_the_same_rows_are_skipped_silently(broker, caplog):
@@ -106,7 +105,7 @@ def test_origin_is_ignored_after_a_batch_from_an_earlier_release(broker):
 
 
 def test_starting_offset_keeps_the_deletions_that_its_query_had_accepted():
-    offset = {"v": 1, "seq": 1, "db": "d", "epoch": 7, "gone": {"2": 9}}
+    offset = {"v": 1, "seq": 1, "db": "d", "epoch": 7, "gone": {"2": 9}, "queues": ["q"]}
     options = {"path": "q.db", "subscribe": "q", "startingOffsets": json.dumps(offset)}
     assert direct.stream_of(options)._options.start.to_json() == offset
 

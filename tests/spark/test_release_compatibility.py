@@ -83,6 +83,8 @@ def test_released_archive_resumes_and_replays(
             == 1
         )
         replay(spark, folder, copies.spark_options())
+        resumed = (folder / "_checkpoint/messages/offsets/1").read_text().splitlines()[-1]
+        assert json.loads(resumed)["queues"] == ["orders"]
         assert [message.body for message in copies.peek(9)] == [b"1", b"2", b"3"]
     files = (folder / "history").rglob("*.parquet")
     assert len({tuple(parquet.read_schema(file).names) for file in files}) == 1

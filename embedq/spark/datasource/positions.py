@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -18,19 +19,39 @@ if TYPE_CHECKING:
 
 OffsetJson = dict[str, Any]
 SEQ_MAX: Final = (1 << 63) - 1
+_Position = Annotated[int, msgspec.Meta(ge=0, le=SEQ_MAX)]
+
+
+class _StoredOffset(msgspec.Struct):
+    """The keys of an offset in a checkpoint: a version, and the fields of `Offset` in order."""
+
+    v: Literal[1]
+    seq: _Position
+    db: str | None = None
+    epoch: int | None = None
+    gone: dict[str, int] | None = None
+    new: bool | None = None
+    queues: tuple[str, ...] | None = None
+    pattern: str | None = None
+    behind: dict[str, _Position] | None = None
 
 
 class Offset(NamedTuple):
-    """A position in one database.
+    """A position in some queues of one database.
 
     Attributes:
-        seq: Every position up to this one has been read.
+        seq: Every position up to this one has been read, except in the queues in `behind`.
         database: Identifies the database. Release 0.1.0 did not write it.
         epoch: The id of the epoch that assigned `seq`, or 0 if that epoch is not recorded. A
             restored database can assign the position again. Releases up to 0.4.0 did not write it.
         gone: Deletion marks above `seq` that are not data loss, by owner. Retention can delete
             rows out of order, so a new query may start below rows that were deleted earlier.
         new: Marks the start of a new query, whose first batch reads whatever remains.
+        queues: The subscribed queues, if the subscription names them.
+        pattern: The subscription's pattern, which also covers queues that are created later.
+            Releases up to 0.10.0 wrote neither this nor `queues`.
+        behind: By name, the position of each added queue that has not reached `seq` yet, and of
+            each queue that has left the subscription.
     """
 
     seq: int
@@ -38,25 +59,53 @@ class Offset(NamedTuple):
     epoch: int | None = None
     gone: Mapping[str, int] | None = None
     new: bool | None = None
+    queues: tuple[str, ...] | None = None
+    pattern: str | None = None
+    behind: Mapping[str, int] | None = None
+
+    @property
+    def has_subscription(self) -> bool:
+        """Whether the offset records the queues to which it applies."""
+        return self.queues is not None or self.pattern is not None
+
+    def covers(self, name: str) -> bool:
+        """Return whether the recorded subscription includes a queue."""
+        if self.pattern is not None:
+            return re.fullmatch(self.pattern, name) is not None
+        return name in (self.queues or ())
 
     @classmethod
     def parse(cls, value: OffsetJson) -> Offset:
         """Convert the stored form. Raises InvalidOption for an unknown format."""
-        seq, epoch, gone = value.get("seq"), value.get("epoch", 0), value.get("gone", {})
-        is_valid = type(epoch) is int and isinstance(gone, dict) and value.get("v") == 1
-        if not is_valid or type(seq) is not int or not 0 <= seq <= SEQ_MAX:
+        try:
+            stored = msgspec.convert(value, _StoredOffset)
+            re.compile(stored.pattern or "")
+        except (msgspec.ValidationError, re.error):
             raise InvalidOption(
                 f"the checkpoint contains an offset in an unsupported format: {value!r}",
                 hint="upgrade embedq, or use a new checkpointLocation with "
                 "startingOffsets=earliest to read all rows that remain",
                 argument="checkpointLocation",
-            )
-        return cls(seq, value.get("db"), value.get("epoch"), gone or None, value.get("new"))
+            ) from None
+        return cls(
+            seq=stored.seq,
+            database=stored.db,
+            epoch=stored.epoch,
+            gone=stored.gone or None,
+            new=stored.new,
+            queues=stored.queues,
+            pattern=stored.pattern,
+            behind=stored.behind or None,
+        )
 
     def to_json(self) -> OffsetJson:
         """Return the stored form. Spark compares its text, so the order of the keys is fixed."""
-        fields = zip(("v", "seq", "db", "epoch", "gone", "new"), (1, *self), strict=True)
-        return {key: value for key, value in fields if value is not None}
+        fields = zip(_StoredOffset.__struct_fields__, (1, *self), strict=True)
+        return {
+            key: list(value) if isinstance(value, tuple) else value
+            for key, value in fields
+            if value is not None
+        }
 
 
 class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -68,6 +117,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
         offsets: A hash of the query id and of the offsets at which the batch starts and ends.
         end: The end offset, if the only source is an embedq database.
         time: For a replay, when the last matching row received its position, in microseconds.
+        attempt: For a write in `foreachBatch`, the run of the query and the batch number.
     """
 
     digest: int | None = None
@@ -75,6 +125,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     offsets: str | None = None
     end: OffsetJson | None = None
     time: int | None = None
+    attempt: str | None = None
 
     @classmethod
     def planned(cls, checkpoint: str | None, batch: int) -> Origin:

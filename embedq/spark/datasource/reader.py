@@ -8,7 +8,7 @@ which rows are selected: a queue id or, for the history, a group id.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
@@ -23,7 +23,7 @@ from embedq.clock import SystemClock, to_ms
 from embedq.errors import MessagesGone, QueueNotFound
 from embedq.spark.datasource.columns import BatchBuilder, Names, raw_columns
 from embedq.spark.datasource.options import ReadOptions
-from embedq.spark.datasource.positions import Offset, OffsetJson
+from embedq.spark.datasource.positions import SEQ_MAX, Offset, OffsetJson
 from embedq.spark.datasource.scanner import HostScanner, Scanner, open_host, open_scanner
 from embedq.storage.read.scan import REPLACEABLE, ScanInfo, ScanRequest
 
@@ -63,12 +63,15 @@ class RangePartition(InputPartition):
 class Subscription:
     """A snapshot of the subscribed queues. Raises QueueNotFound if a named queue is missing."""
 
-    def __init__(self, scanner: Scanner, options: ReadOptions) -> None:
+    def __init__(
+        self, scanner: Scanner, options: ReadOptions, info: ScanInfo | None = None
+    ) -> None:
         self._scanner = scanner
         self._options = options
-        self.info = info = scanner.info(options.feed)
+        self.info = info = info or scanner.info(options.feed)
         self.queues = {id: name for id, name in info.queues.items() if options.subscribes_to(name)}
-        if missing := set(options.names) - set(self.queues.values()):
+        self.names = set(self.queues.values())
+        if missing := set(options.names) - self.names:
             raise QueueNotFound(
                 f"queue {quoted(missing)} does not exist",
                 hint="correct the option `subscribe`, declare the queue first, or use "
@@ -89,33 +92,107 @@ class Subscription:
             self._marks[group.queue] = max(self._marks[group.queue], group.floor)
         #: The highest position of a subscribed row that was deleted or released.
         self.deleted = max(self._marks.values(), default=0)
+        #: By queue name, the position up to which the query's group has released the messages.
+        self.floors = {self.queues[group.queue]: group.floor for group in self._holding.values()}
         #: The position up to which the query's group has released the messages of every queue.
-        self.committed = min((group.floor for group in self._holding.values()), default=0)
+        self.committed = min((self.floors.get(name, 0) for name in self.names), default=0)
         self.head = max(info.extent.head, self.deleted)
         # Hashed, because the key authenticates message ids and Spark logs offsets.
         self.database = sha256(info.key).hexdigest()[:16]
         #: While this value stays the same, a position refers to the same row.
         self.incarnation = (self.database, info.epochs[-1:])
 
-    def offset(self, position: int) -> Offset:
-        """Return the offset for a position, accepting all deletions so far."""
+    def select(self, names: Collection[str]) -> Subscription:
+        """Return a subscription to other queues of the same snapshot."""
+        if self.names == set(names):
+            return self
+        options = self._options._replace(names=tuple(names), pattern=None)
+        return Subscription(self._scanner, options, self.info)
+
+    def offset(self, position: int, others: Mapping[str, int] | None = None) -> Offset:
+        """Return the offset for a position, accepting all deletions so far.
+
+        `others` has the queues that can be at another position, by name.
+        """
         epochs = self.info.epochs
         epoch = next((id for id, low in reversed(epochs) if low < position), 0 if epochs else None)
-        gone = {str(owner): mark for owner, mark in sorted(self._marks.items()) if mark > position}
-        return Offset(position, self.database, epoch, gone or None)
+        behind = {
+            name: reached
+            for name, reached in sorted((others or {}).items())
+            if reached != position or name not in self.names
+        }
+        gone = {
+            str(owner): mark
+            for owner, mark in sorted(self._marks.items())
+            if mark > behind.get(self._queue_name(owner), position)
+        }
+        offset = Offset(position, self.database, epoch, gone or None, behind=behind or None)
+        return self._with_subscription(offset)
 
-    def starting_offset(self, default: str) -> Offset:
+    def _with_subscription(self, offset: Offset) -> Offset:
+        options = self._options
+        return offset._replace(
+            queues=tuple(sorted(options.names)) or None, pattern=options.pattern
+        )
+
+    def starting_offset(self) -> Offset:
         """Resolve `startingTimestamp` or `startingOffsets`."""
-        start = self._options.start or default
+        start = self._options.start
         if self._options.since_ms is not None:
-            position = self.position_before(self._options.since_ms)
+            offset = self.offset(self.position_before(self._options.since_ms))
         elif isinstance(start, Offset):
-            return start._replace(database=start.database or self.database)
+            start = start._replace(database=start.database or self.database)
+            return start if start.has_subscription else self._with_subscription(start)
         elif start == "committed":
-            position = self.committed
+            floors = {name: self.floors.get(name, 0) for name in self.names}
+            offset = self.offset(max(floors.values(), default=0), floors)
         else:
-            position = self.head if start == "latest" else 0
-        return self.offset(position)._replace(new=True)
+            offset = self.offset(self.head if start == "latest" else 0)
+        return offset._replace(new=True)
+
+    def continued(self, offset: Offset) -> set[str]:
+        """Return the subscribed queues that were also subscribed at an offset.
+
+        If the offset has no subscription, only a group can show that a queue was added: a query
+        creates its group in all its queues, and commits the same position in all of them.
+        """
+        if offset.has_subscription:
+            return set(filter(offset.covers, self.names))
+        committed = {name for name, floor in self.floors.items() if floor}
+        return committed or set(self.floors) or self.names
+
+    def recorded_in(self, offset: Offset) -> Subscription:
+        """Return the subscription that a query had at an offset, without deleted queues."""
+        if offset.has_subscription:
+            return self.select(list(filter(offset.covers, self.info.queues.values())))
+        return self.select(self.continued(offset))
+
+    def positions(self, offset: Offset) -> dict[str, int]:
+        """Return the position after which each subscribed queue is unread at an offset.
+
+        An added queue continues where the query or its group has left it, or else starts at 0.
+        """
+        continued, behind = self.continued(offset), offset.behind or {}
+        limit = self._valid_through(offset)
+        return {
+            name: min(behind.get(name, offset.seq), limit)
+            if name in continued
+            else max(min(behind.get(name, 0), limit), self.floors.get(name, 0))
+            for name in self.names
+        }
+
+    def departed(self, offset: Offset) -> dict[str, int]:
+        """Return an offset's positions in the existing queues that are no longer subscribed."""
+        behind, limit = offset.behind or {}, self._valid_through(offset)
+        return {
+            name: min(behind.get(name, offset.seq), limit)
+            for name in self.info.queues.values()
+            if name not in self.names and (name in behind or offset.covers(name))
+        }
+
+    def _valid_through(self, offset: Offset) -> int:
+        """Return the highest position of an offset that a restore has left unchanged."""
+        return self.locate(offset) if self.mismatch(offset) else SEQ_MAX
 
     def ending_position(self) -> int:
         """Resolve `endingTimestamp` or `endingOffsets`. The result is at most the head."""
@@ -225,24 +302,42 @@ class Subscription:
         if mismatch := self.mismatch(offset):
             report_loss(self._options, mismatch)
             return self.locate(offset)
-        position = offset.seq
         if offset.new:
-            return position
+            return offset.seq
+        continued, positions = self.continued(offset), self.positions(offset)
         for owner, mark in self._marks.items():
-            if mark > max(position, (offset.gone or {}).get(str(owner), 0)):
+            name = self._queue_name(owner)
+            position, accepted = positions[name], (offset.gone or {}).get(str(owner), 0)
+            if name in continued and mark > max(position, accepted):
                 expired = mark == self.info.deleted.get(owner)
                 cause = (
                     "retention deleted" if expired else f"group {self._options.group!r} released"
                 )
                 report_loss(
                     self._options,
-                    f"queue {self._queue_name(owner)!r}: the query has read up to offset "
+                    f"queue {name!r}: the query has read up to offset "
                     f"{position}, but {cause} rows up to {mark}",
                 )
-        return position
+        return offset.seq
 
-    def partitions(self, after: int, through: int, *, new: bool | None) -> list[InputPartition]:
-        """Split a range into tasks. The first range of a `new` query tolerates retention."""
+    def partitions(self, start: Offset, ends: Mapping[str, int]) -> list[InputPartition]:
+        """Split the rows between an offset and each queue's end position into tasks."""
+        continued = self.continued(start)
+        ranges: dict[tuple[int, int, bool], list[str]] = {}
+        for name, after in self.positions(start).items():
+            is_new = bool(start.new) or name not in continued
+            ranges.setdefault((after, ends[name], is_new), []).append(name)
+        partitions = [
+            partition
+            for (after, through, is_new), names in sorted(ranges.items())
+            for partition in self.select(names)._tasks(after, through, new=is_new)  # noqa: SLF001
+        ]
+        # Spark would replace an empty list with a partition that has no range.
+        no_names = Names({}, {}, self.info.key)
+        return partitions or [RangePartition((), 0, 0, no_names, (), {}, start)]
+
+    def _tasks(self, after: int, through: int, *, new: bool) -> list[InputPartition]:
+        """Split a range into tasks. The first range of a `new` queue tolerates retention."""
         checked = self._options.fail_on_data_loss
         holding = tuple(id for id, g in self._holding.items() if checked and g.floor <= after)
         group_names = {id: group.name for id, group in self._groups.items()}
@@ -257,8 +352,7 @@ class Subscription:
                 for low, high in pairwise(boundaries)
                 if low < high
             ]
-        # Spark would replace an empty list with a partition that has no range.
-        return partitions or [RangePartition((), through, through, names, (), {}, end)]
+        return partitions
 
     def _split(self, after: int, through: int) -> dict[tuple[int, ...], list[int]]:
         """Return the boundaries of the tasks of each scan."""
@@ -371,21 +465,29 @@ class BatchReader(PartitionReader, DataSourceReader):
         options = self._options
         with open_scanner(options) as scanner:
             subscription = Subscription(scanner, options)
-            start = subscription.starting_offset("earliest")
-            through = subscription.ending_position()
-            return subscription.partitions(subscription.resume(start), through, new=start.new)
+            start = subscription.starting_offset()
+            subscription.resume(start)
+            ends = dict.fromkeys(subscription.names, subscription.ending_position())
+            return subscription.partitions(start, ends)
 
 
-def commit_offset(options: ReadOptions, offset: OffsetJson) -> None:
-    """Advance the query's group in every subscribed queue. Groups hold only messages."""
+def commit_offset(options: ReadOptions, offset: OffsetJson, limit: int = SEQ_MAX) -> None:
+    """Advance the query's group in the queues of an offset. Groups hold only messages.
+
+    In the queues that are still subscribed, the group advances at most to `limit`.
+    """
     if options.group is None or options.feed != "messages":
         return
     with open_host(options) as admin:
         subscription = Subscription(HostScanner(admin), options)
         # An offset from another database would release messages that were never read.
-        if not subscription.mismatch(end := Offset.parse(offset)):
-            for name in subscription.registered:
-                admin.feed_commit(name, options.group, end.seq)
+        if subscription.mismatch(end := Offset.parse(offset)):
+            return
+        recorded = subscription.recorded_in(end)
+        positions = recorded.positions(end)
+        for name in recorded.registered:
+            highest = limit if name in subscription.names else SEQ_MAX
+            admin.feed_commit(name, options.group, min(positions[name], highest))
 
 
 def _epoch_end(info: ScanInfo, offset: Offset) -> int:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from itertools import pairwise
 from typing import TYPE_CHECKING, cast
 
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
@@ -38,6 +40,8 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
     """Plans the batches of one query. Spark keeps one instance in a process beside the driver."""
 
     def __init__(self, options: ReadOptions, schema: StructType) -> None:
+        if options.group and options.start is None:
+            options = options._replace(start="committed")
         super().__init__(options, schema)
         self._registered: set[str] = set()
         self._initial: Offset | None = None
@@ -52,13 +56,15 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
 
     def _split(self, start: Offset, end: Offset) -> list[InputPartition]:
         with self._open() as scanner:
-            subscription, after = self._resume(scanner, start)
+            subscription = self._resume(scanner, start)
             if mismatch := subscription.mismatch(end):
                 report_loss(self._options, mismatch)
-            through = subscription.locate(end)
+            # A repeated batch keeps its queues, even if the subscription has changed.
+            planned = subscription.recorded_in(end)
             if isinstance(self, UnlimitedStreamReader):  # an earlier end could repeat rows
-                subscription.stable_end(after, through, can_wait=False)
-            return subscription.partitions(after, through, new=start.new)
+                after = min(planned.positions(start).values(), default=0)
+                planned.stable_end(after, planned.locate(end), can_wait=False)
+            return planned.partitions(start, planned.positions(end))
 
     def commit(self, end: OffsetJson) -> None:
         """Release the rows of a finished batch. Spark calls this when the next batch begins."""
@@ -67,13 +73,11 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
     def _open(self) -> AbstractContextManager[Scanner]:
         return open_scanner(self._options, polling=True)
 
-    def _resolve_start(self, subscription: Subscription) -> Offset:
-        return subscription.starting_offset("committed" if self._options.group else "latest")
-
-    def _hold_after(self, subscription: Subscription, initial: Offset, skipped: int) -> None:
+    def _hold_after(self, subscription: Subscription, initial: Offset, limit: int) -> None:
         """Start new groups with the query, so that a commit does not delete skipped messages."""
         is_seq = self._options.feed == "messages" and not subscription.mismatch(initial)
-        self._hold(subscription, skipped if skipped and is_seq else "beginning")
+        skipped = subscription.positions(initial) if is_seq else {}
+        self._hold(subscription, {name: min(seq, limit) for name, seq in skipped.items()})
 
     def _apply_bound(self, subscription: Subscription, end: int) -> int:
         """Limit a position to `endingOffsets` or `endingTimestamp`."""
@@ -84,14 +88,16 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
                 self._bound = (subscription.incarnation, bound)
         return min(end, bound)
 
-    def _resume(self, scanner: Scanner, start: Offset) -> tuple[Subscription, int]:
+    def _resume(self, scanner: Scanner, start: Offset) -> Subscription:
+        """Check for data loss since an offset, and create the group in added queues."""
         options = self._options
         subscription = Subscription(scanner, options)
         after = subscription.resume(start)
+        continued = subscription.continued(start)
         removed = self._registered - subscription.registered
-        if options.group and options.names and after and not subscription.registered:
+        if options.group and options.names and after and not subscription.registered & continued:
             # An earlier run must have had the group, unless it relied on retain=.
-            removed |= subscription.unretained
+            removed |= subscription.unretained & continued
         if removed:
             report_loss(
                 options,
@@ -99,8 +105,13 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
                 "messages may have been deleted",
             )
             self._registered -= removed
+        if not start.has_subscription and continued != subscription.names:
+            # Once the added queues have the group too, only this commit distinguishes them.
+            commit_offset(options, start.to_json())
+            self._hold(subscription)
+            return Subscription(scanner, options)
         self._hold(subscription)
-        return subscription, after
+        return subscription
 
     def _unscanned(self, subscription: Subscription, after: int) -> int:
         """Return the position from which to look for rows that follow `after`."""
@@ -108,10 +119,12 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
         known = incarnation == subscription.incarnation and low <= after <= high
         return max(after, min(high, subscription.head)) if known else after
 
-    def _hold(self, subscription: Subscription, start: int | str = "beginning") -> None:
-        """Ensure that every queue keeps unread rows. `start` applies to new groups."""
+    def _hold(
+        self, subscription: Subscription, starts: Mapping[str, int | str] | None = None
+    ) -> None:
+        """Ensure that every queue keeps unread rows. `starts` applies to new groups, by queue."""
         options = self._options
-        names = set(subscription.queues.values()) - self._registered
+        names = subscription.names - self._registered
         if options.feed == "history":
             self._check_history(subscription, names & subscription.unretained)
         elif options.feed == "messages" and options.group is None and subscription.unretained:
@@ -123,7 +136,7 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
             return
         with open_host(options) as admin:
             for name in sorted(names):
-                _register_group(admin, name, options, start)
+                _register_group(admin, name, options, (starts or {}).get(name) or "beginning")
         self._registered |= names
 
     def _check_history(self, subscription: Subscription, unretained: set[str]) -> None:
@@ -144,24 +157,28 @@ class UnlimitedStreamReader(_StreamReader):
 
     These versions request the latest offset before the initial one and do not pass the query's
     current offset, so a batch cannot be limited. Because of that order, the first batch of a query
-    that starts at the head is always empty.
+    that starts at the head is always empty, and only the second batch after a restart records the
+    positions of the queues that have left the subscription.
     """
 
     #: The last end offset.
     _latest: Offset | None = None
+    #: The positions of the queues that have left the subscription, from the batches so far.
+    _departed: Mapping[str, int] = {}
 
     def initialOffset(self) -> OffsetJson:  # noqa: N802
         """Return the offset at which a new query starts."""
         if self._initial is None:
             with self._open() as scanner:
-                self._initial = self._resolve_start(Subscription(scanner, self._options))
+                self._initial = Subscription(scanner, self._options).starting_offset()
         return self._initial.to_json()
 
     def latestOffset(self) -> OffsetJson:  # type: ignore[override]  # noqa: N802
         """Return the last subscribed position. It does not move back when rows are deleted."""
         with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
-            if subscription.registered:  # otherwise partitions() checks for a removed group first
+            # Otherwise partitions() first checks for a removed group and for added queues.
+            if subscription.registered and (self._options.pattern or self._latest is not None):
                 self._hold(subscription)
             elif self._options.feed == "history" and self._options.group is None:
                 # Fail before Spark writes an offset to the checkpoint.
@@ -176,25 +193,28 @@ class UnlimitedStreamReader(_StreamReader):
                 self._empty = (subscription.incarnation, last, subscription.head)
                 if last > end:
                     end = max(end, self._apply_bound(subscription, last))
-        self._latest = subscription.offset(end)
+        self._latest = subscription.offset(end, self._departed)
         return self._latest.to_json()
 
     def _split(self, start: Offset, end: Offset) -> list[InputPartition]:
-        if start == self._initial:
-            # The second batch begins at `end`, even if the initial offset has passed it.
-            with self._open() as scanner:
-                subscription = Subscription(scanner, self._options)
-                self._hold_after(subscription, start, min(start.seq, end.seq))
-        elif end.seq < start.seq:
-            self._check_not_rewound(start, end)
-        return super()._split(start, end)
-
-    def _check_not_rewound(self, start: Offset, end: Offset) -> None:
-        """Refuse a batch that ends before rows which were read, because they would be repeated."""
         with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
-            if subscription.mismatch(start) or not subscription.has_rows(end.seq, start.seq):
-                return
+            if start == self._initial:
+                # The second batch begins at `end`, even if the initial offset has passed it.
+                self._hold_after(subscription, start, end.seq)
+            elif end.seq < start.seq:
+                self._check_not_rewound(subscription, start, end)
+            known = start._replace(behind={**self._departed, **(start.behind or {})})
+            self._departed = subscription.departed(known) | subscription.departed(end)
+        return super()._split(start, end)
+
+    def _check_not_rewound(self, subscription: Subscription, start: Offset, end: Offset) -> None:
+        """Refuse a batch that ends before rows which were read, because they would be repeated."""
+        if subscription.mismatch(start) or not any(
+            subscription.select([name]).has_rows(end.seq, position)
+            for name, position in subscription.positions(start).items()
+        ):
+            return
         option = "endingOffsets" if self._options.until_ms is None else "endingTimestamp"
         raise InvalidOption(
             f"the query has read up to offset {start.seq}, but its ending bound moved it back "
@@ -206,7 +226,7 @@ class UnlimitedStreamReader(_StreamReader):
 
     def commit(self, end: OffsetJson) -> None:
         """Commit at most the head, which after a restart can be below the checkpoint's offset."""
-        super().commit(end | {"seq": min(end["seq"], (self._latest or Offset.parse(end)).seq)})
+        commit_offset(self._options, end, (self._latest or Offset.parse(end)).seq)
 
     def _explicit_start(self) -> int:
         start = self._options.start
@@ -236,32 +256,67 @@ if spark_version() >= (4, 2):
                     subscription = Subscription(scanner, options)
                     at_end = options.start == "latest" and options.since_ms is None
                     if at_end and not subscription.registered:
-                        self._hold(subscription, "end")
+                        self._hold(subscription, dict.fromkeys(subscription.names, "end"))
                         subscription = Subscription(scanner, options)
-                    initial = self._resolve_start(subscription)
+                    initial = subscription.starting_offset()
                     self._hold_after(subscription, initial, initial.seq)
-                    self._starts_at_head = bool(initial.new) and initial.seq == subscription.head
+                    is_head = initial.seq == subscription.head and not initial.behind
+                    self._starts_at_head = is_head and bool(initial.new)
                     self._initial = initial
             return self._initial.to_json()
 
         def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
             """Return the end of the next batch. Raises MessagesGone."""
             with self._open() as scanner:
-                subscription, after = self._resume(scanner, offset := Offset.parse(start))
+                subscription = self._resume(scanner, offset := Offset.parse(start))
+                positions = subscription.positions(offset)
+                after = max([subscription.locate(offset), *positions.values()])
+                end: int | None
                 if self._starts_at_head and offset == self._initial:
-                    return subscription.offset(after).to_json()
-                end, unscanned = subscription.head, self._unscanned(subscription, after)
-                if self._available is not None:
-                    end = min(end, self._available)
-                if end > unscanned or subscription.deleted > after:
-                    end = self._apply_bound(subscription, end)
-                if not subscription.has_rows(unscanned, end):
-                    # Spark runs a batch whenever the offset changes.
-                    self._empty = (subscription.incarnation, after, end)
-                    end = min(end, subscription.deleted)
-                else:
-                    end = self._batch_end(subscription, unscanned, end, limit) or after
-            return subscription.offset(max(after, end)).to_json()
+                    end = after
+                elif (end := self._backlog_end(subscription, positions, after, limit)) is None:
+                    end = max(after, self._next_end(subscription, after, limit))
+                reached = {name: max(position, end) for name, position in positions.items()}
+                departed = subscription.departed(offset)
+            return subscription.offset(max(after, end), reached | departed).to_json()
+
+        def _backlog_end(
+            self,
+            subscription: Subscription,
+            positions: dict[str, int],
+            goal: int,
+            limit: ReadLimit,
+        ) -> int | None:
+            """Return the end of a batch for the queues that are behind the position `goal`.
+
+            Return None if the batch can include their whole backlog and continue after `goal`.
+            """
+            for after, through in pairwise(sorted({*positions.values(), goal})):
+                lagging = subscription.select([n for n, seq in positions.items() if seq <= after])
+                has_bound = self._options.end is not None or self._options.until_ms is not None
+                end = self._apply_bound(subscription, through) if has_bound else through
+                if lagging.has_rows(after, end):
+                    limited = self._batch_end(lagging, after, end, limit) or after
+                    if lagging.has_rows(limited, end):
+                        return limited
+                    if isinstance(limit, ReadMaxRows):
+                        return end
+                if end < through:
+                    return end
+            return None
+
+        def _next_end(self, subscription: Subscription, after: int, limit: ReadLimit) -> int:
+            """Return the end of a batch for queues that have all been read up to `after`."""
+            end, unscanned = subscription.head, self._unscanned(subscription, after)
+            if self._available is not None:
+                end = min(end, self._available)
+            if end > unscanned or subscription.deleted > after:
+                end = self._apply_bound(subscription, end)
+            if subscription.has_rows(unscanned, end):
+                return self._batch_end(subscription, unscanned, end, limit) or after
+            # Spark runs a batch whenever the offset changes.
+            self._empty = (subscription.incarnation, after, end)
+            return min(end, subscription.deleted)
 
         @staticmethod
         def _batch_end(

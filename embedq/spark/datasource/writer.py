@@ -64,6 +64,7 @@ from embedq.ipc.spark_credentials import refuse_passwords
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
 from embedq.payload import BYTES, CONTENT_TYPES, TEXT
+from embedq.spark.datasource.attempts import QUERY_ID_PROPERTY, check_first_write, run_of_task
 from embedq.spark.datasource.options import READ_OPTIONS, invalid_option
 from embedq.spark.datasource.positions import SEQ_MAX, Origin
 from embedq.spark.datasource.scanner import connect
@@ -102,8 +103,6 @@ CHUNK_BYTES: Final = 4 * 1024 * 1024
 
 #: Delay between attempts to write to a full queue.
 _RETRY_INTERVAL_S: Final = 0.5
-#: The task property that holds the streaming query's id.
-_QUERY_ID_PROPERTY: Final = "sql.streaming.queryId"
 
 
 class WriteOptions(NamedTuple):
@@ -113,7 +112,8 @@ class WriteOptions(NamedTuple):
     supplies the value. `body` is the name of the body column. `timeout_s` limits the wait for
     space in a full queue. If `consecutive` is set, a batch requires the previous one. `strict`
     also requires it of a sink that has published nothing to the queue. The batch's origin comes
-    from `checkpoint`, or else from `origin`, an internal option that `replay` sets.
+    from `checkpoint`, or else from `origin`, an internal option that `replay` sets. `run` is an
+    internal option that identifies the run of the query whose `foreachBatch` function writes.
     """
 
     endpoint: str
@@ -130,6 +130,7 @@ class WriteOptions(NamedTuple):
     body: str
     checkpoint: str | None
     origin: str
+    run: str | None
 
 
 def parse_write_options(
@@ -193,6 +194,7 @@ def parse_write_options(
         body=body,
         checkpoint=settings.get("checkpointlocation"),
         origin=settings.get("_origin", "{}"),
+        run=settings.get("_run"),
     )
 
 
@@ -381,12 +383,13 @@ def _kinds(column: pa.Array, kind: int) -> list[int]:
 
 @dataclass(frozen=True)
 class TaskResult(WriterCommitMessage):
-    """A task's result. `part` is None if the task staged no rows, and `query` outside streams."""
+    """A task's result. `part` is None if it staged no rows. Only streams set `query` and `run`."""
 
     sink: str | None
     part: Part | None
     query: str | None = None
     digest: int = 0
+    run: str | None = None
 
 
 class Sink:
@@ -402,13 +405,14 @@ class Sink:
         """Stage the rows of one task attempt, or put them immediately if mode=direct."""
         options = self._options
         context = TaskContext.get()
-        query = None if context is None else context.getLocalProperty(_QUERY_ID_PROPERTY)
+        query = None if context is None else context.getLocalProperty(QUERY_ID_PROPERTY)
+        run = None if context is None else run_of_task(context)
         sink = options.sink or _query_sink_id(query)
         token = uuid4().hex
         chunks = encode_chunks(iterator, options.body, options.columns)
         first = next(chunks, None)
         if first is None:
-            return TaskResult(sink, None, query)
+            return TaskResult(sink, None, query, run=run)
         count = number = digest = 0
         with self._connect("task") as admin:
             for number, chunk in enumerate(chain([first], chunks)):
@@ -419,7 +423,7 @@ class Sink:
                     digest += 0 if sink.startswith(SINGLE_USE_PREFIX) else chunk.digest()
                 count += len(chunk.rows)
         part = None if options.direct else Part(token, number + 1, count)
-        return TaskResult(sink, part, query, digest)
+        return TaskResult(sink, part, query, digest, run)
 
     def _put(self, admin: Admin, token: str, number: int, data: bytes) -> Published:
         queue = self._options.queue
@@ -451,11 +455,13 @@ class Sink:
             return None
         parts = [result.part for result in written if result.part is not None]
         query = next((result.query for result in written if result.query), None)
+        run = options.run or next((result.run for result in written if result.run), None)
         origin = msgspec.structs.replace(
             Origin.planned(options.checkpoint, batch)
             if options.checkpoint
             else msgspec.json.decode(options.origin, type=Origin),
             digest=sum(result.digest for result in written) % SEQ_MAX,
+            attempt=f"{run}/{batch}" if run and options.batch is not None else None,
         )
 
         def publish(older: str) -> Published:
@@ -473,8 +479,13 @@ class Sink:
                 self._check_previous(admin, sink, batch)
             newest = admin.newest_batch(options.queue, sink)
             if newest is None or batch > newest:
-                return self._retry_while_full(admin, lambda: publish(options.older))
+                published = self._retry_while_full(admin, lambda: publish(options.older))
+                if not published.repeated or sink.startswith(SINGLE_USE_PREFIX):
+                    return published
+                newest = batch  # a concurrent write came first, or the call was resent
             earlier = Origin.published(admin, options.queue, sink, newest)
+            if batch == newest:
+                check_first_write(admin, options.queue, sink, origin, earlier)
             return self._skip(sink, batch, newest, origin, earlier, publish)
 
     def _skip(
@@ -495,6 +506,8 @@ class Sink:
         may_differ = origin.digest and (batch, origin.digest) != (newest, earlier.digest)
         if origin.offsets and origin.offsets == earlier.offsets:
             older, hint = "skip", "use a distinct sinkId for each write"
+            if origin.attempt or self._options.batch is None:  # it is known to be a retry
+                may_differ = False
         elif origin.query and origin.query == earlier.query:
             if earlier.end:
                 hint = _restart_hint(newest, repr(json.dumps(earlier.end)))

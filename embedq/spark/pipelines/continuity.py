@@ -49,7 +49,7 @@ def describe_gap(
         end = subscription.resume(Offset.parse(offset))
     except MessagesGone as error:
         return error.message
-    start = end if has_checkpoint else subscription.starting_offset("earliest").seq
+    start = end if has_checkpoint else subscription.starting_offset().seq
     if subscription.has_rows(end, start):
         return f"it ends at offset {end}, but this run starts at {start}"
     if options.group and subscription.unretained and not subscription.registered:
