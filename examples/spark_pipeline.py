@@ -52,7 +52,7 @@ def main() -> int:
         print(f"{files.stats().dead} dead letters")
 
         spark = session("pipeline", master=args.master)
-        rows = read_stream(spark, results, **cluster_options())
+        rows = read_stream(spark, results, group="parquet", **cluster_options())
         writer = rows.writeStream.option("checkpointLocation", str(home / "checkpoint"))
         run_query(lambda: writer.trigger(availableNow=True).start(str(home / "results")))
         table = spark.read.schema(rows.schema).parquet(str(home / "results"))

@@ -164,7 +164,7 @@ class _Archive:
         return None
 
     def check_subscription(self, settings: Mapping[str, str]) -> None:
-        """Reject a changed subscription, because all periods of an archive have the same queues."""
+        """Reject a changed subscription, because an archive has the same queues throughout."""
         checkpoints, name = self._folder / "_checkpoint", f"{self._include}.json"
         requested = _subscription(settings)
         recorded = checkpoints.read_record(name) if self.planned >= 0 else None
