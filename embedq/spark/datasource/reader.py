@@ -172,27 +172,29 @@ class Subscription:
 
         An added queue continues where the query or its group has left it, or else starts at 0.
         """
-        continued, behind = self.continued(offset), offset.behind or {}
-        limit = self._valid_through(offset)
+        continued = self.continued(offset)
+        located, behind = self._relocate(offset)
         return {
-            name: min(behind.get(name, offset.seq), limit)
+            name: behind.get(name, located)
             if name in continued
-            else max(min(behind.get(name, 0), limit), self.floors.get(name, 0))
+            else max(behind.get(name, 0), self.floors.get(name, 0))
             for name in self.names
         }
 
     def departed(self, offset: Offset) -> dict[str, int]:
         """Return an offset's positions in the existing queues that are no longer subscribed."""
-        behind, limit = offset.behind or {}, self._valid_through(offset)
+        located, behind = self._relocate(offset)
         return {
-            name: min(behind.get(name, offset.seq), limit)
+            name: behind.get(name, located)
             for name in self.info.queues.values()
             if name not in self.names and (name in behind or offset.covers(name))
         }
 
-    def _valid_through(self, offset: Offset) -> int:
-        """Return the highest position of an offset that a restore has left unchanged."""
-        return self.locate(offset) if self.mismatch(offset) else SEQ_MAX
+    def _relocate(self, offset: Offset) -> tuple[int, dict[str, int]]:
+        """Return `seq` and `behind` as positions in this database, which may be a restored one."""
+        located = self.locate(offset)
+        limit = located if self.mismatch(offset) else SEQ_MAX
+        return located, {name: min(seq, limit) for name, seq in (offset.behind or {}).items()}
 
     def ending_position(self) -> int:
         """Resolve `endingTimestamp` or `endingOffsets`. The result is at most the head."""
