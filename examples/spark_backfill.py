@@ -27,7 +27,7 @@ def start_spark() -> SparkSession:
     return session("backfill")
 
 
-@broker.job(spark=start_spark, spark_session="isolated", concurrency=1, timeout="1h")
+@broker.job(spark=start_spark, concurrency=1, timeout="1h")
 def load(spark: SparkSession, day: date) -> int:
     """Replace one partition. A dynamic overwrite keeps the old rows if it is interrupted."""
     orders = spark.range(100 * day.day).selectExpr("id % 3 AS shop", "id AS amount")

@@ -25,7 +25,7 @@ def start_spark() -> SparkSession:
     return session("reports", master="local[2,4]")
 
 
-@reports.consumer(spark=start_spark, spark_session="isolated", concurrency=2, timeout="10m")
+@reports.consumer(spark=start_spark, concurrency=2, timeout="10m")
 def report(order: Order, spark: SparkSession, delivery: Delivery[Order]) -> None:
     """Write to the message's own directory, where an overwrite deletes no other report."""
     table = spark.sql(order["query"])

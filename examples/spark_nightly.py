@@ -41,7 +41,6 @@ def summarize(spark: SparkSession, path: str) -> dict[int, int]:
 @broker.schedule("0 3 * * *", tz="Europe/Paris", overlap="skip", name="nightly")
 @broker.job(
     spark=start_spark,
-    spark_session="isolated",
     timeout="4h",
     retry=RetryPolicy(base="100ms"),
 )

@@ -20,10 +20,10 @@ from tests.spark.handlers import MODE, ZONE, declare, first_factories
 DATABASE = "current database"
 OPTIONS = {MODE: "dynamic", ZONE: "Japan"}
 MODES = {
-    "isolated first": ["isolated", None, "isolated"],
+    "isolated first": ["isolated", "shared", "isolated"],
     "shared": ["shared"] * 3,
     "isolated": ["isolated"] * 3,
-    "isolated second": [None, "isolated", "shared"],
+    "isolated second": ["shared", "isolated", "shared"],
 }
 #: In these exact programs, the statements could also have run after the cached helper.
 WITH_WARNING = {"wrappers of a cache with statements", "extended cache"}

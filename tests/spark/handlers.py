@@ -36,7 +36,7 @@ def first_factories(spark):
                 each.drop(spark)
 
 
-def declare(broker, factory, mode=None, **options):
+def declare(broker, factory, mode="shared", **options):
     """Declare a job, and return a function that runs its argument in that job."""
     name, functions = f"job{len(list(broker.consumers))}", []
 

@@ -42,7 +42,7 @@ def load(spark, event):
             spark.stop()
 
 
-@broker.job(spark=factory, spark_session="isolated", retry=RetryPolicy(max_attempts=1))
+@broker.job(spark=factory, retry=RetryPolicy(max_attempts=1))
 def interrupted(spark, event: str) -> list[int]:
     return step("load", load, spark, event)
 

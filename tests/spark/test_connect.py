@@ -72,11 +72,15 @@ def check_sessions(broker, url):
         spark.range(2).createOrReplaceTempView("lookup")
         return spark
 
-    @broker.job(name="plain", spark=lambda: eq.session(master=url, **{zone: "Europe/Paris"}))
+    @broker.job(
+        name="plain",
+        spark=lambda: eq.session(master=url, **{zone: "Europe/Paris"}),
+        spark_session="shared",
+    )
     def plain(spark) -> str:
         return spark.conf.get(zone)
 
-    @broker.job(name="isolated", spark=factory, spark_session="isolated", retry=ONCE)
+    @broker.job(name="isolated", spark=factory, retry=ONCE)
     def isolated(spark, way: str) -> list:
         assert spark is SparkSession.getActiveSession() is SparkSession.builder.getOrCreate()
         lines = spark.read.text(str(landing))

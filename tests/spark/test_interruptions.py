@@ -94,7 +94,7 @@ def test_shutdown_cancels_the_queries_of_a_thread_pool(spark, path):
             spark.sparkContext.cancelAllJobs()
 
 
-@pytest.mark.parametrize("mode", [None, "isolated"])
+@pytest.mark.parametrize("mode", ["isolated", "shared"])
 @pytest.mark.parametrize("kind", ["Thread", "ThreadPool"])
 def test_timeout_cancels_the_queries_of_plain_threads(spark, path, kind, mode):
     broker, loader, outcomes = Broker(path, durability="normal"), Loader(), []

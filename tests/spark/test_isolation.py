@@ -6,8 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from embedq import Broker, InvalidOption, JobFailed, gather
-from embedq.spark import session
+from embedq import Broker, InvalidOption, JobFailed, SparkFailed, gather
+from embedq.spark import read_stream, run_query, session, write_stream
+from embedq.testing import Sandbox
 from tests.spark.handlers import (
     MODE,
     ONCE,
@@ -27,10 +28,10 @@ def broker(spark, path):
         yield broker
 
 
-def test_overlapping_isolated_calls_have_their_own_views(broker):
+def test_overlapping_calls_have_their_own_views_by_default(broker):
     staged = threading.Barrier(2)
 
-    @broker.job(spark=session, spark_session="isolated", concurrency=2, retry=ONCE)
+    @broker.job(spark=session, concurrency=2, retry=ONCE)
     def load(spark, rows: int) -> int:
         spark.range(rows).createOrReplaceTempView("staged")
         staged.wait(WAIT_S)
@@ -43,7 +44,7 @@ def test_overlapping_isolated_calls_have_their_own_views(broker):
     assert backfill.enqueue().result(WAIT_S) == [3, 7]
 
 
-@pytest.mark.parametrize("mode", ["isolated", None])
+@pytest.mark.parametrize("mode", ["isolated", "shared"])
 def test_threads_of_a_call_find_its_session(broker, mode):
     from pyspark.sql import SparkSession
 
@@ -128,12 +129,11 @@ def database(spark):
     return [spark.catalog.currentCatalog(), spark.catalog.currentDatabase()]
 
 
-def test_isolated_run_lacks_the_database_that_a_call_has_selected(broker, spark, tmp_path, caplog):
+def test_isolated_run_lacks_the_database_that_a_call_has_selected(broker, spark, tmp_path):
     spark.sql(f"CREATE DATABASE staging LOCATION '{tmp_path / 'staging'}'")
     try:
         shared = declare(broker, session)
         shared(lambda spark: spark.catalog.setCurrentDatabase("staging"))
-        assert "current database" in caplog.text
         assert declare(broker, session, "isolated")(database) == ["spark_catalog", "default"]
         assert shared(database) == ["spark_catalog", "staging"]
     finally:
@@ -238,16 +238,32 @@ def test_isolated_run_reports_the_use_of_another_session(broker, spark, caplog):
     assert "getOrCreate()" in warning
 
 
-def test_default_warns_about_a_terminated_stream(broker, spark, tmp_path, caplog):
-    def stream(spark):
-        lines = spark.readStream.text(str(tmp_path / "in")).writeStream.format("noop")
-        lines.trigger(availableNow=True).start(checkpointLocation=str(tmp_path / "checkpoint"))
-        spark.streams.awaitAnyTermination()
+def test_setting_of_a_call_does_not_reach_the_next_by_default(broker, spark):
+    first, second = (declare(broker, lambda: spark, None) for _ in range(2))
+    first(lambda own: own.conf.set(ZONE, "Asia/Tokyo"))
+    assert first(setting(ZONE)) == second(setting(ZONE)) == spark.conf.get(ZONE) == "UTC"
 
-    (tmp_path / "in").mkdir()
-    spark.streams.resetTerminated()
-    declare(broker, session)(stream)
-    assert "awaitAnyTermination()" in caplog.text
+
+def test_isolated_run_streams_from_one_queue_to_another(broker, tmp_path):
+    clicks, copies = broker.queue("clicks"), broker.queue("copies")
+
+    def copy(own):
+        rows = read_stream(own, clicks, startingOffsets="earliest")
+        options = {"checkpoint": tmp_path / "checkpoint", "trigger": {"availableNow": True}}
+        run_query(lambda: write_stream(rows.select("body"), copies, **options))
+
+    clicks.put(b"first")
+    declare(broker, session, None)(copy)
+    assert [message.body for message in copies.peek(9)] == [b"first"]
+
+
+def test_connect_that_cannot_copy_a_session_is_refused(spark, monkeypatch):
+    monkeypatch.setattr("embedq.spark.consumers.state.can_copy", lambda _: False)
+    with first_factories(spark), Sandbox():
+        broker = Broker("q.db")
+        assert declare(broker, lambda: spark, "shared")(setting(ZONE)) == "UTC"
+        with pytest.raises(SparkFailed, match='spark_session="shared"'):
+            declare(broker, lambda: spark, None)(setting(ZONE))
 
 
 def test_isolated_run_starts_from_the_state_of_its_factory(broker, spark):
@@ -354,7 +370,7 @@ def by_method(value, spark=None):
     return factory
 
 
-@pytest.mark.parametrize("mode", [None, "isolated"])
+@pytest.mark.parametrize("mode", ["isolated", "shared"])
 def test_each_call_has_the_settings_of_its_own_factory(broker, spark, mode):
     values = ["dynamic", "static", None, "dynamic"]
     ways = [by_argument, by_builder, by_method, lambda value: by_method(value, spark)]
@@ -397,31 +413,6 @@ def test_factories_share_a_session_unless_their_settings_conflict(broker, spark)
     assert runs[3](lambda own: len(own.table("staged").collect())) == 3
     runs[0](lambda own: own.catalog.dropTempView("staged"))
     assert runs[2](views) == []
-
-
-def test_default_warns_once_for_each_handler_that_leaves_something(broker, caplog):
-    def tidy(spark):
-        spark.range(9).cache().unpersist().createTempView("tidy")
-        spark.catalog.dropTempView("tidy")
-
-    leaving = [
-        lambda spark: spark.range(1).createOrReplaceTempView("staged"),
-        lambda spark: spark.conf.set(ZONE, f"+0{len(caplog.records)}:00"),
-        lambda spark: spark.range(len(caplog.records)).cache() and None,
-    ]
-    for function in [*leaving, tidy]:
-        run = declare(broker, session)
-        run(function)
-        run(function)
-    for mode in ("shared", "isolated"):
-        declare(broker, session, mode)(leaving[0])
-    assert [record.args for record in caplog.records] == [
-        ("job 'job0'", "the view 'staged'"),
-        ("job 'job1'", f"the setting {ZONE!r}"),
-        ("job 'job2'", "cached data"),
-    ]
-    assert '"isolated"' in caplog.messages[0]
-    assert '"shared"' in caplog.messages[0]
 
 
 def test_shared_calls_run_if_the_session_cannot_be_inspected(broker, monkeypatch, caplog):

@@ -13,7 +13,7 @@ from tests.processes import TIMEOUT_S
 @pytest.fixture
 def job(spark, path):
     with Broker(path, durability="normal") as broker:
-        options = {"spark_session": "isolated", "retry": RetryPolicy(max_attempts=1)}
+        options = {"retry": RetryPolicy(max_attempts=1)}
         yield broker.job(name="work", spark=lambda: spark, **options)
 
 

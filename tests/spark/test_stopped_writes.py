@@ -125,7 +125,7 @@ def test_client_asks_the_host_for_its_lease(spark, location, table, monkeypatch)
     with Broker(location) as host, Broker(location, role="client") as client:
         result = Future()
 
-        @client.job(name="load", spark=lambda: spark, spark_session="isolated")
+        @client.job(name="load", spark=lambda: spark)
         def load() -> None:
             host.get_job(current_job().id).cancel(force=True)
             result.set_result(table.is_protected())

@@ -11,7 +11,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import astuple, dataclass, field
 from time import sleep
 from typing import TYPE_CHECKING, Any, Final
@@ -92,6 +92,8 @@ class Job:
     id: str
     attempt: int
     started: float
+    #: The sessions from which `session` was copied. A handler can use them through a variable.
+    ancestors: list[SparkSession] = field(default_factory=list)
     #: Returns whether the lease is still held.
     is_held: Callable[[], bool] = lambda: True
     on_progress: Callable[[Progress], None] = lambda _progress: None
@@ -119,10 +121,17 @@ class Job:
         """The session's SparkContext."""
         return self.session.sparkContext
 
+    @property
+    def sessions(self) -> list[SparkSession]:
+        """The sessions in which the handler's work is cancelled."""
+        return [self.session, *self.ancestors]
+
     @contextmanager
     def track(self) -> Iterator[None]:
         """Label the jobs and record the streaming queries that this thread starts."""
-        with self.label(), record_queries(self.session, self.labels.tag, self._query_runs):
+        with self.label(), ExitStack() as stack:
+            for session in self.sessions:
+                stack.enter_context(record_queries(session, self.labels.tag, self._query_runs))
             yield
 
     @contextmanager
@@ -149,7 +158,7 @@ class Job:
         self.context.cancelJobsWithTag(self.labels.tag)
         if not self._query_runs:
             return
-        for query in self.session.streams.active:
+        for query in [query for each in self.sessions for query in each.streams.active]:
             if query.runId in self._query_runs and query.runId not in self._stoppers:
                 # stop() blocks until the current batch ends, which must not delay other jobs.
                 stopper = threading.Thread(
@@ -225,15 +234,18 @@ class ConnectJob(Job):
     @contextmanager
     def label(self) -> Iterator[None]:
         """Tag the operations that this thread starts."""
-        self.session.addTag(self.labels.tag)
-        try:
+        with ExitStack() as stack:
+            for session in self.sessions:
+                session.addTag(self.labels.tag)
+                stack.callback(session.removeTag, self.labels.tag)
             yield
-        finally:
-            self.session.removeTag(self.labels.tag)
 
     def interrupt(self) -> None:
         """Interrupt the tagged operations, including streaming queries."""
         self.session.interruptTag(self.labels.tag)
+        for session in self.ancestors:
+            with suppress(Exception):  # a copy outlives a session that was closed
+                session.interruptTag(self.labels.tag)
 
     def poll(self) -> Progress:
         """Return zero counts."""

@@ -49,11 +49,10 @@ def _declared_providers() -> list[SessionProvider]:
 class SessionProvider:
     """Caches the result of the application's session factory until the session is lost."""
 
-    def __init__(self, factory: Factory, mode: str | None) -> None:
-        self.factory, self._mode = factory, mode
+    def __init__(self, factory: Factory, *, is_isolated: bool) -> None:
+        self.factory, self._is_isolated = factory, is_isolated
         self._source: SharedSession | None = None
         self._stopped_sessions = 0
-        self._warned: set[str] | None = set() if mode is None else None
         #: Whether the factory has selected dynamic overwrite, which a helper may do only once.
         self.was_dynamic = False
         _providers[id(self)] = self
@@ -83,7 +82,7 @@ class SessionProvider:
             stale_objects.reset_functions()  # the JVM may have outlived their context
         providers = _declared_providers()
         factories = [each.factory for each in providers]
-        call = FactoryCall(self.factory, factories, is_isolated=self._mode == "isolated")
+        call = FactoryCall(self.factory, factories, is_isolated=self._is_isolated)
         stale_objects.take_error()  # checking a lost session also raises it
         try:
             with entered(call):
@@ -104,12 +103,14 @@ class SessionProvider:
         shared = call.finish(session, handler, was_dynamic=any(x.was_dynamic for x in peers))
         for each in peers:
             each.was_dynamic = call.overwrites_dynamically
-        if self._mode != "isolated":
+        if not self._is_isolated:
             return shared
         if not state.can_copy(session):
             raise SparkFailed(
-                'with Spark Connect, spark_session="isolated" requires PySpark 4.1 or later',
-                hint='upgrade PySpark and the server, or use spark_session="shared"',
+                f"cannot give each run of {handler} its own session: with Spark Connect, that "
+                "requires PySpark 4.1 or later",
+                hint='upgrade PySpark and the server, or pass spark_session="shared" to let the '
+                "calls share their views and settings",
             )
         return SharedSession(state.template(shared.session), shared, is_isolated=True)
 
@@ -127,9 +128,7 @@ class SessionProvider:
         source.follow_sandbox()
         stack = ExitStack()
         session = stack.enter_context(
-            state.isolated(source.session)
-            if self._mode == "isolated"
-            else source.use(handler, self._warned)
+            state.isolated(source.session) if self._is_isolated else source.use()
         )
         try:
             yield session

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from embedq.app.settings import TEST_DIRECTORY
 from embedq.spark.consumers import state
 from embedq.spark.consumers.definitions import (
-    VIEW,
     Definition,
     Definitions,
     HandlerChanges,
@@ -40,13 +39,8 @@ class _Period:
 
     settings: state.Settings
     definitions: dict[Key, Definition] | None
-    has_cached: Callable[[], bool]
-    #: Whether a stream that terminates would be the first to affect `awaitAnyTermination()`.
-    watches_streams: bool = False
     checksums: dict[Key, int] = field(default_factory=dict)
     calls: int = 0
-    #: The argument `warned` of `SharedSession.use` for each handler.
-    handlers: dict[str, set[str] | None] = field(default_factory=dict)
 
 
 class SharedSession:
@@ -89,6 +83,11 @@ class SharedSession:
         self._checksums = self._sandbox_checksums(self._copied or {})
         #: The Connect views that shared calls have left in sandboxes.
         self._handler_checksums: dict[Key, int] = {}
+
+    @property
+    def ancestors(self) -> list[SparkSession]:
+        """The sessions from which this one was copied. The application can refer to them."""
+        return [] if self._parent is None else [self._parent.session, *self._parent.ancestors]
 
     def _sandbox_checksums(self, views: Definitions) -> dict[Key, int]:
         """Return the checksums of Connect views, which only `follow_sandbox` needs."""
@@ -212,11 +211,8 @@ class SharedSession:
             state.close(blank)
 
     @contextmanager
-    def use(self, handler: str, warned: set[str] | None) -> Iterator[SparkSession]:
-        """Yield the session for one call, and warn about what it leaves behind.
-
-        `warned` has the subjects of earlier warnings. It is None if sharing is intended.
-        """
+    def use(self) -> Iterator[SparkSession]:
+        """Yield the session for one shared call, and record what the call changes in it."""
         session = self.session
         if state.COPIES and not is_connect(session):  # a running call may have written a table
             self.forget_file_listings()
@@ -225,7 +221,6 @@ class SharedSession:
             self._exchange_definitions()
             period = self._period = self._period or self._new_period()
             period.calls += 1
-            period.handlers[handler] = warned
         try:
             yield session
         finally:
@@ -233,7 +228,7 @@ class SharedSession:
                 period.calls -= 1
                 if not period.calls:
                     self._period = None
-                    self._review(period)
+                    self._record_changes(period)
                 self._exchange_definitions()
 
     def _new_period(self) -> _Period:
@@ -241,16 +236,18 @@ class SharedSession:
         settings = state.read_settings(session)
         try:
             if self._can_inspect:
-                watches_streams = not state.has_terminated_stream(session)
-                definitions, has_cached = read_definitions(session), state.watch_cache(session)
-                checksums = self._sandbox_checksums(definitions)
-                return _Period(settings, definitions, has_cached, watches_streams, checksums)
+                definitions = read_definitions(session)
+                return _Period(settings, definitions, self._sandbox_checksums(definitions))
         except Exception as error:  # as on a server that is not Apache Spark
             if not is_alive(session):
                 raise
             self._can_inspect = False
-            _log.warning("cannot check Spark handlers for leftover views and caches: %s", error)
-        return _Period(settings, None, lambda: False)
+            _log.warning(
+                "cannot list the views of the shared Spark session, so isolated runs can start "
+                "with the views that shared calls have left: %s",
+                error,
+            )
+        return _Period(settings, None)
 
     def _exchange_definitions(self) -> None:
         """Copy the definitions that have changed here or in the origin to the other session."""
@@ -263,39 +260,20 @@ class SharedSession:
                 redefine(target, self._common.get(key), found.get(key))
             self._common = found
 
-    def _review(self, period: _Period) -> None:
+    def _record_changes(self, period: _Period) -> None:
         changes = state.changed_settings(period.settings, state.read_settings(self.session))
         self.originals = changes | self.originals
-        views = []
         if (before := period.definitions) is not None:
             after = read_definitions(self.session)
             self._handler_changes.record(before, after)
             checksums = self._sandbox_checksums(after)
             self._handler_checksums.update(checksums.items() - period.checksums.items())
-            views = [name for (kind, name), _ in after.items() - before.items() if kind == VIEW]
-        left = [f"the view {name!r}" for name in sorted(views)[:1]]
-        left += [f"the setting {key!r}" for key in sorted(changes)[:1]]
-        left += ["cached data"] if period.has_cached() else []
-        if period.watches_streams and state.has_terminated_stream(self.session):
-            left.append("a terminated stream, for which awaitAnyTermination() does not wait,")
-        names = " or ".join(sorted(period.handlers))
-        if left and all(
-            each is not None and names not in each for each in period.handlers.values()
-        ):
-            for warned in period.handlers.values():
-                cast("set[str]", warned).add(names)
-            _log.warning(
-                "%s left %s in the shared Spark session, which can change the results of other "
-                'calls; pass spark_session="isolated" to give each call its own session, or '
-                'spark_session="shared" to share it on purpose',
-                *(names, " and ".join(left)),
-            )
 
 
 @cache  # warns once
 def _warn_about_file_listings() -> None:
     _log.warning(
         "Spark handlers use several Connect sessions, so a shared one can miss what another "
-        'writes to a table; pass spark_session="isolated" to the handlers that read such a '
+        'writes to a table; remove spark_session="shared" from the handlers that read such a '
         "table, or run REFRESH TABLE in them"
     )

@@ -18,7 +18,7 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakSet
 
 from embedq.spark import settings
-from embedq.spark.consumers.definitions import identity, read_definitions
+from embedq.spark.consumers.definitions import read_definitions
 from embedq.spark.sessions import copy_session, is_connect
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ _RUN: Final = "spark.embedq.run"
 _ARTIFACT_ISOLATION: Final = "spark.sql.artifact.isolation.enabled"
 _RELEASE_TIMEOUT_S: Final = 10
 _SQL_COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
-#: What the watched Connect sessions have cached. The server cannot list it.
+#: What the isolated runs have cached with Connect. The server cannot list it.
 _persisted: WeakKeyDictionary[SparkSession, list[Any]] = WeakKeyDictionary()
 
 
@@ -110,18 +110,6 @@ def effective_setting(session: SparkSession, key: str) -> str | None:
     return session.conf.get(key) if session.conf.isModifiable(key) else session.conf.get(key, None)
 
 
-def has_terminated_stream(session: Any) -> bool:
-    """Return whether `awaitAnyTermination()` would return or raise without waiting."""
-    from pyspark.errors import StreamingQueryException
-
-    if not is_connect(session):  # the method takes at least 10 ms
-        streams = session._jsparkSession.streams()
-        return _private_field(streams, "lastTerminatedQueryException") is not None
-    with suppress(StreamingQueryException):
-        return bool(session.streams.awaitAnyTermination(0.001))
-    return True
-
-
 def _private_field(owner: Any, name: str) -> Any:
     field = owner.getClass().getDeclaredField(name)
     field.setAccessible(True)
@@ -131,20 +119,6 @@ def _private_field(owner: Any, name: str) -> Any:
 def _cache_entries(session: Any) -> list[Any]:
     entries = _private_field(session._jsparkSession.sharedState().cacheManager(), "cachedData")
     return [entries.apply(index) for index in range(entries.size())]
-
-
-def watch_cache(session: SparkSession) -> Callable[[], bool]:
-    """Return a function, to be called once, that reports whether more data is cached than now."""
-    if is_connect(session):
-        _persisted[session] = []
-        return lambda: any(map(_is_cached, _persisted.pop(session, ())))
-
-    def plans() -> set[int]:
-        entries = [each for each in _cache_entries(session) if _run_of(each) is None]
-        return {identity(session, each.plan()) for each in entries}
-
-    before = plans()
-    return lambda: not plans() <= before
 
 
 def _run_of(entry: Any) -> str | None:
