@@ -45,7 +45,7 @@ READS = {
 IN_MEMORY = {
     "limit_keys_exchange", "report_metrics", "report_process",
     "schedule_withdraw", "job_renew_failure_handlers", "exchange_subscribers",
-    "set_attempt_limits", "job_report_waiting", "report_timeout",
+    "set_attempt_limits", "job_report_waiting", "report_timeout", "job_report_write",
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",

@@ -12,6 +12,7 @@ from embedq.spark.consumers.commands import (
     classify_sql,
 )
 from embedq.spark.consumers.sql_text import parse_name, quote_name
+from embedq.spark.consumers.writes import Mode, Write
 
 STATEMENTS = {
     None: [
@@ -98,6 +99,30 @@ def test_name_is_exact_or_unknown(text, arguments, name):
     assert parse_name(quote_name(name)) == name
 
 
+T = (("t",),)
+
+
+@pytest.mark.parametrize(
+    ("text", "write"),
+    [
+        ("WITH n AS (SELECT 1) INSERT INTO TABLE t TABLE n", Write(Mode.APPEND, T)),
+        ("INSERT OVERWRITE t SELECT 'INSERT INTO u'", Write(Mode.OVERWRITE, T)),
+        ("INSERT OVERWRITE TABLE t PARTITION (p=1) SELECT 1", Write(Mode.MODIFY, T)),
+        ("INSERT INTO t REPLACE WHERE p=1 SELECT 1", Write(Mode.MODIFY, T)),
+        ("MERGE INTO t USING u ON true WHEN NOT MATCHED THEN INSERT *", Write(Mode.MODIFY, T)),
+        ("CREATE TABLE t USING JDBC AS SELECT 1", Write(Mode.APPEND, T, format="jdbc")),
+        ("INSERT OVERWRITE DIRECTORY '/a' USING csv SELECT 1", Write(path="/a")),
+        ("FROM u INSERT INTO t SELECT 1 INSERT OVERWRITE t SELECT 2", Write(tables=T * 2)),
+        ("FROM u INSERT INTO t SELECT 1 INSERT INTO ${name} SELECT 2", Write(tables=T)),
+        ("BEGIN DROP TABLE u; INSERT INTO t SELECT 1; END", Write(tables=T)),
+        ("INSERT ${mode} t SELECT 1", Write()),
+        ("CALL system.compact('t')", Write()),
+    ],
+)
+def test_write_has_a_mode_only_if_all_its_targets_are_known(text, write):
+    assert classify_sql(text).describe(()) == write
+
+
 def test_renamed_table_stays_in_its_database():
     command = classify_sql("ALTER TABLE s.a RENAME TO b")
     assert command == Command(Effect.NONE, creates=("s", "b"), removes=("s", "a"))
@@ -106,7 +131,7 @@ def test_renamed_table_stays_in_its_database():
 def test_connect_of_spark_3_5_has_the_statement_in_another_field():
     body = SimpleNamespace(sql="TRUNCATE TABLE t")
     message = SimpleNamespace(WhichOneof=lambda _: "sql_command", sql_command=body)
-    assert classify_connect(message, "command_type") == Command(Effect.REPLACE)
+    assert classify_connect(None, message, "command_type") == Command(Effect.REPLACE)
 
 
 def test_other_commands_of_py4j_have_no_class():

@@ -2,6 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from unittest.mock import Mock
 
 import pytest
@@ -244,17 +245,22 @@ def test_setting_of_a_call_does_not_reach_the_next_by_default(broker, spark):
     assert first(setting(ZONE)) == second(setting(ZONE)) == spark.conf.get(ZONE) == "UTC"
 
 
+@dataclass
+class Click:
+    cents: int
+
+
 def test_isolated_run_streams_from_one_queue_to_another(broker, tmp_path):
-    clicks, copies = broker.queue("clicks"), broker.queue("copies")
+    clicks, copies = broker.queue("clicks", Click), broker.queue("copies", Click)
 
     def copy(own):
-        rows = read_stream(own, clicks, startingOffsets="earliest")
+        rows = read_stream(own, clicks, group="copy", startingOffsets="earliest")
         options = {"checkpoint": tmp_path / "checkpoint", "trigger": {"availableNow": True}}
-        run_query(lambda: write_stream(rows.select("body"), copies, **options))
+        run_query(lambda: write_stream(rows, copies, **options))
 
-    clicks.put(b"first")
+    clicks.put(Click(7))
     declare(broker, session, None)(copy)
-    assert [message.body for message in copies.peek(9)] == [b"first"]
+    assert copies.get(0).body == Click(7)
 
 
 def test_connect_that_cannot_copy_a_session_is_refused(spark, monkeypatch):

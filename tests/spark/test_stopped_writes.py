@@ -59,7 +59,7 @@ def test_write_is_refused_if_its_mode_cannot_be_read(spark, tmp_path, table, mon
     from py4j.protocol import Py4JError
 
     error = Py4JError("An error occurred while calling o1.curmode")  # also means a lost session
-    monkeypatch.setattr("embedq.spark.consumers.commands._save_mode", Mock(side_effect=error))
+    monkeypatch.setattr("embedq.spark.consumers.writes.save_mode", Mock(side_effect=error))
     assert in_call(spark, tmp_path, lambda stop: stop() and table.is_protected())
 
 

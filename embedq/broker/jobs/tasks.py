@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
@@ -23,6 +24,10 @@ _TIMED_OUT: Final = (
     "the attempt has exceeded its timeout, but the job keeps its keys until its function returns; "
     "restart its process, or cancel the job with force to free the keys"
 )
+_FINISHING_WRITE: Final = (
+    "the call stops when its Spark write has finished, because cancelling the write could lose "
+    "rows; a retry waits for it"
+)
 
 
 def get_job(engine: Core, seq: int) -> JobRecord | None:
@@ -33,13 +38,23 @@ def get_job(engine: Core, seq: int) -> JobRecord | None:
 def observe_job(engine: Core, seq: int) -> JobRecord | None:
     """Like `get_job`, with the real state of a prefetched job. Call it without the writer lock."""
     record = get_job(engine, seq)
-    if record is None or record.state != "running":
-        return record
-    with engine.prefetched.recalled(engine.queues.get(record.queue), [record.seq]):
-        record = get_job(engine, seq)
-    if record is not None and has_timed_out(engine, record.queue, record.seq):
-        record.warnings = {**record.warnings, _TIMED_OUT: False}
+    if record is not None and record.state == "running":
+        with engine.prefetched.recalled(engine.queues.get(record.queue), [record.seq]):
+            record = get_job(engine, seq)
+        if record is not None and has_timed_out(engine, record.queue, record.seq):
+            record.warnings = {**record.warnings, _TIMED_OUT: False}
+    if record is not None and engine.finishing_writes.get(record.seq, -inf) > engine.monotonic():
+        record.warnings = {**record.warnings, _FINISHING_WRITE: False}
     return record
+
+
+def report_write(engine: Core, seq: int, seconds: float) -> None:
+    """Implement `Admin.job_report_write`."""
+    now, reports = engine.monotonic(), engine.finishing_writes
+    reports[seq] = now + seconds
+    for other, expiry in reports.copy().items():
+        if expiry <= now:
+            reports.pop(other, None)
 
 
 def has_timed_out(engine: Core, queue: str, seq: int) -> bool:

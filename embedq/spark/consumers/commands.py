@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final
 
+from embedq.spark.consumers import writes
 from embedq.spark.consumers.sql_text import NAME, QUOTED, Name, Statement, parse_name
+from embedq.spark.consumers.writes import Write, call_jvm
 
 
 class Effect(Enum):
@@ -50,6 +51,9 @@ class Command:
     receiver: str = ""
     #: Set if `effect` is only the worst case. It queries the JVM for the exact one.
     exact_effect: Callable[[], Effect] | None = None
+    #: Describes a command that appends or replaces rows, given the table of its `writeTo()`.
+    #: It returns None if the command only starts a stream, or turns out to be no write.
+    describe: Callable[[Name], Write | None] = field(default=lambda _: None, compare=False)
 
 
 _CTE: Final = r"((with|from)\b.*? )?"
@@ -141,8 +145,12 @@ def classify_sql(source: str, /, args: object = None, **fields: object) -> Comma
             removes = statement.name(match.groupdict().get("removes"))
             if creates:
                 creates = removes[: -len(creates)] + creates  # a rename keeps the database
-            return Command(effect, creates, removes)
+            return Command(effect, creates, removes, describe=partial(_sql_write, statement))
     return None
+
+
+def _sql_write(statement: Statement, _table: Name) -> Write:
+    return writes.describe_sql(statement)
 
 
 def classify_jvm(client: Any, command: str) -> Command | None:
@@ -156,10 +164,11 @@ def classify_jvm(client: Any, command: str) -> Command | None:
         return classify_sql(unescape_new_line(argument))
     if method not in _JVM_METHODS:
         return None
-    classes, effect, field = _JVM_METHODS[method]
+    classes, effect, name_field = _JVM_METHODS[method]
     exact_effect = partial(_jvm_effect, client, target, classes, effect)
-    names = _name_field(field, argument)
-    return Command(effect, receiver=target, exact_effect=exact_effect, **names)
+    describe = partial(_jvm_write, client, target, method, argument)
+    names = _name_field(name_field, argument)
+    return Command(effect, receiver=target, exact_effect=exact_effect, describe=describe, **names)
 
 
 def is_jvm_error(result: object) -> bool:
@@ -173,34 +182,34 @@ def jvm_object_id(response: str) -> str:
 
 
 def _jvm_effect(client: Any, target: str, classes: list[str], effect: Effect) -> Effect:
-    """Return `effect` if the object has one of the classes. A reader has the same method names."""
+    """Return `effect` if the object has one of the classes."""
+    name = _jvm_class(client, target, classes)
+    if name == _WRITER and writes.save_mode(client, target) != "Overwrite":
+        return Effect.APPEND
+    return Effect.NONE if name is None else effect
+
+
+def _jvm_write(client: Any, target: str, method: str, argument: str, table: Name) -> Write | None:
+    name = _jvm_class(client, target, _JVM_METHODS[method][0])
+    if name == _WRITER:
+        return writes.describe_jvm_writer(client, target, method, argument)
+    if name == _WRITER_V2:
+        return writes.describe_table_writer(method, table)
+    if name == _CATALOG:
+        return writes.describe_table_writer("overwrite", parse_name(argument))
+    return None if name in {None, _STREAM_WRITER} else Write()
+
+
+def _jvm_class(client: Any, target: str, classes: list[str]) -> str | None:
+    """Return the one of `classes` that an object has. A reader has the same method names."""
     for name in classes:
         arguments = f"sorg.apache.spark.{name}", f"r{target}"
-        if _call(client, "z:py4j.reflection.TypeUtil", "isInstanceOf", *arguments):
-            if name == _WRITER and _save_mode(client, target) != "Overwrite":
-                return Effect.APPEND
-            return effect
-    return Effect.NONE
+        if call_jvm(client, "z:py4j.reflection.TypeUtil", "isInstanceOf", *arguments):
+            return name
+    return None
 
 
-def _save_mode(client: Any, writer: str) -> Any:
-    from py4j.protocol import Py4JError
-
-    with suppress(Py4JError):
-        return _call(client, writer, "curmode").name()
-    field = _call(client, writer, "getClass").getDeclaredField("mode")  # Spark 3.5
-    field.setAccessible(True)
-    return _call(client, field._target_id, "get", f"r{writer}").name()  # noqa: SLF001
-
-
-def _call(client: Any, *parts: str) -> Any:
-    """Call an object by its id. A second JavaObject would release it when it is collected."""
-    from py4j.protocol import get_return_value
-
-    return get_return_value(client.send_command("\n".join(["c", *parts, "e\n"])), client)
-
-
-def classify_connect(message: Any, oneof: str) -> Command | None:
+def classify_connect(client: Any, message: Any, oneof: str) -> Command | None:
     """Classify a protobuf message of Spark Connect, whose field `oneof` has its type."""
     kind = message.WhichOneof(oneof)
     if kind == "sql_command":  # as in `classify_jvm`
@@ -210,12 +219,20 @@ def classify_connect(message: Any, oneof: str) -> Command | None:
         return classify_sql(plan.sql.query or plan.with_relations.root.sql.query)
     if kind not in _CONNECT_MESSAGES:
         return None
-    effect, field, attribute = _CONNECT_MESSAGES[kind]
+    effect, name_field, attribute = _CONNECT_MESSAGES[kind]
     body = getattr(message, kind)
     if kind == "ml_command" and not _saves_model(body):
         return None
     name = attribute and attrgetter(attribute)(body)
-    return Command(_connect_effect(kind, body, effect), **_name_field(field, name))
+    describe = partial(_connect_write, client, kind, body)
+    names = _name_field(name_field, name)
+    return Command(_connect_effect(kind, body, effect), describe=describe, **names)
+
+
+def _connect_write(client: Any, kind: str, body: Any, _table: Name) -> Write | None:
+    if kind == "write_stream_operation_start":
+        return None
+    return writes.describe_connect(client, kind, body)
 
 
 def _connect_effect(kind: str, body: Any, effect: Effect) -> Effect:
@@ -231,7 +248,7 @@ def _saves_model(body: Any) -> bool:
     return bool(body.HasField("write")) or "handleOverwrite" in methods
 
 
-def _name_field(field: str, name: str) -> dict[str, Any]:
-    if not field:
+def _name_field(key: str, name: str) -> dict[str, Any]:
+    if not key:
         return {}
-    return {field: parse_name(name)}
+    return {key: parse_name(name)}

@@ -1,7 +1,8 @@
-"""Refuse the writes of a call that has been stopped or has lost its lease.
+"""Keep the stop of a call from damaging the targets of its writes.
 
-Cancelling its Spark jobs is not enough. Spark deletes the target of an overwrite before it starts
-the job, and a cancelled append deletes the `_temporary` directory of all writers to that path.
+Spark deletes the target of an overwrite before it starts the job, and a cancelled append deletes
+the `_temporary` directory of all writers to that path. A stopped call therefore begins no write, a
+write that is unsafe to cancel runs without the call's tag, and writes to one folder take turns.
 """
 
 from __future__ import annotations
@@ -9,12 +10,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.errors import StaleLease
-from embedq.spark.consumers import state
+from embedq.spark.consumers import state, turns
 from embedq.spark.consumers.commands import Command, Effect, is_jvm_error, jvm_object_id
+from embedq.spark.consumers.monitor import Job
 from embedq.spark.consumers.sql_text import Name, parse_name, quote_name
+from embedq.spark.consumers.targets import TargetCheck
+from embedq.spark.consumers.writes import Mode, Write
 from embedq.spark.sessions import is_connect
 
 if TYPE_CHECKING:
@@ -22,22 +27,24 @@ if TYPE_CHECKING:
 
 #: A catalog, a database and a table.
 _FULL_NAME_PARTS: Final = 3
+#: The local property of a streaming query's thread, which also calls `foreachBatch`.
+_QUERY_PROPERTY: Final = "sql.streaming.queryId"
 
 
 class WriteFence:
-    """Checks the commands of one call, whose Spark jobs have `tag`.
+    """Checks the commands of one call, whose Spark work is `job`.
 
     `stop_reason` returns None unless the call was stopped.
     """
 
-    def __init__(
-        self, session: SparkSession, tag: str, stop_reason: Callable[[], str | None]
-    ) -> None:
-        self._session, self._tag = session, tag
+    def __init__(self, job: Job, stop_reason: Callable[[], str | None]) -> None:
+        self._job, self._session = job, job.session
         self._stop_reason = stop_reason
         #: The tables that the call has created or renamed. The names are qualified only when
         #: necessary, because that takes further requests.
         self._own_tables: set[Name] = set()
+        #: The unqualified names, in lower case, of the tables whose rows the call has removed.
+        self._emptied_tables: set[str] = set()
         #: The table of each result of `writeTo()`, by its id in the JVM.
         self._writer_tables: dict[str, Name] = {}
 
@@ -49,15 +56,16 @@ class WriteFence:
             return response
         session = session or self._session
         table = command.creates or self._writer_tables.get(command.receiver, ())
-        with self._without_tag() as untagged:
+        with ExitStack() as stack, ExitStack() as untagged:
+            if is_connect(self._session):  # it would also interrupt a lookup or a rename
+                untagged.enter_context(self._job.unlabelled())
             # The lookup comes first, because the call can be stopped during it.
             is_new = bool(table) and _is_missing(session, table)
-            if command.effect is Effect.USE:
-                self._qualify_own_tables(session)
-            elif command.effect is not Effect.NONE:
-                self._check(command, session)
+            must_finish = self._prepare(command, session, table, stack)
             if not command.removes:  # only a drop or a rename is certain to start no Spark job
                 untagged.close()
+            if must_finish:
+                stack.enter_context(self._job.unlabelled())
             result = send()
             if not is_jvm_error(result):
                 # A retry can reuse the name of a table that was dropped or renamed.
@@ -66,25 +74,64 @@ class WriteFence:
                     self._own_tables.add(table)
         return result
 
-    def _without_tag(self) -> ExitStack:
-        """Remove the tag for a block. Connect would also interrupt a lookup or a rename."""
-        stack = ExitStack()
-        if is_connect(self._session) and self._tag in self._session.getTags():
-            self._session.removeTag(self._tag)
-            stack.callback(self._session.addTag, self._tag)
-        return stack
+    def _prepare(
+        self, command: Command, session: SparkSession, table: Name, stack: ExitStack
+    ) -> bool:
+        """Check a command, and return whether it is a write that must finish."""
+        if command.effect in {Effect.APPEND, Effect.REPLACE}:
+            return self._begin_write(command, session, table, stack)
+        if command.effect is Effect.USE:
+            self._qualify_own_tables(session)
+        elif command.effect is not Effect.NONE:
+            is_drop = command.effect is Effect.DROP_TABLE and bool(command.removes)
+            if is_drop and not _is_missing(session, command.removes):
+                self._emptied_tables.add(command.removes[-1].lower())
+            self._check(command, session)
+        return False
 
-    def _check(self, command: Command, session: SparkSession) -> None:
+    def _begin_write(
+        self, command: Command, session: SparkSession, table: Name, stack: ExitStack
+    ) -> bool:
+        """Check a write and wait for its turn, which `stack` ends. Return if it must finish."""
+        was_stopped = self._check(command, session)
+        try:
+            write = command.describe(table)
+        except Exception:  # noqa: BLE001 - the command reports its own errors
+            write = Write()
+        if write is None:
+            return False
+        is_stream = _is_in_stream(self._session)
+        check = partial(self._check_write, command, session, is_stream=is_stream)
+        targets = TargetCheck(
+            session,
+            stack,
+            partial(turns.turn, check=check),
+            interrupts_driver=is_stream or is_connect(session),
+        )
+        is_safe = targets.prepare(write, lambda name: _qualified(name, _current_database(session)))
+        names = {each[-1].lower() for each in write.tables}
+        # Cancelling the write that fills an emptied table again would leave it without rows.
+        must_finish = not is_safe or bool(names & self._emptied_tables)
+        if must_finish and not was_stopped:
+            stack.enter_context(self._job.writes.add(is_stream=is_stream))
+        check()  # either this sees a stop, or the stop sees the write
+        if write.mode is Mode.MODIFY or (write.mode is not Mode.APPEND and not is_safe):
+            self._emptied_tables |= names
+        return must_finish
+
+    def _check_write(self, command: Command, session: SparkSession, *, is_stream: bool) -> None:
+        if is_stream and (self._job.writes.are_streams_stopping or _is_interrupted(session)):
+            raise _refusal("its streaming query is stopping")
+        self._check(command, session)
+
+    def _check(self, command: Command, session: SparkSession) -> bool:
+        """Raise StaleLease unless a command is allowed. Return whether the call was stopped."""
         if (reason := self._stop_reason()) is None:
-            return
+            return False
         with suppress(Exception):  # if a lookup fails, a refusal keeps the data
             if self._is_allowed_after_stop(command, session):
-                return
-        raise StaleLease(
-            f"this attempt cannot change data in Spark, because it was stopped ({reason})",
-            hint="let the exception end this attempt; remove its partial output at the start of "
-            "the next one",
-        )
+                return True
+        raise _refusal(reason)
 
     def _is_allowed_after_stop(self, command: Command, session: SparkSession) -> bool:
         effect = command.effect
@@ -124,6 +171,27 @@ class WriteFence:
             database = _current_database(session)
             self._own_tables -= names
             self._own_tables |= {_qualified(each, database) for each in names}
+
+
+def _refusal(reason: str) -> StaleLease:
+    return StaleLease(
+        f"this attempt cannot change data in Spark, because it was stopped ({reason})",
+        hint="let the exception end this attempt; remove its partial output at the start of the "
+        "next one",
+    )
+
+
+def _is_in_stream(session: SparkSession) -> bool:
+    with suppress(Exception):  # the context has stopped, which the command reports
+        return not is_connect(session) and bool(
+            session.sparkContext.getLocalProperty(_QUERY_PROPERTY)
+        )
+    return False
+
+
+def _is_interrupted(session: Any) -> bool:  # noqa: ANN401
+    """Return whether `StreamingQuery.stop()` waits for this thread."""
+    return bool(session._jvm.java.lang.Thread.currentThread().isInterrupted())  # noqa: SLF001
 
 
 def _is_missing(session: SparkSession, table: Name) -> bool:

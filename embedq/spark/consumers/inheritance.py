@@ -11,9 +11,10 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from embedq.spark.consumers import state
+from embedq.spark.consumers.writes import OVERWRITE_MODE
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 Factory = Callable[[], "SparkSession"]
 
 _log = logging.getLogger("embedq.spark")
-_OVERWRITE_MODE: Final = "spark.sql.sources.partitionOverwriteMode"
 
 
 @dataclass
@@ -54,7 +54,7 @@ class FactoryRecord:
     @property
     def overwrites_dynamically(self) -> bool:
         """Whether the call had dynamic overwrite when it returned or failed."""
-        return _is_dynamic({**self.latest, **self.settings}.get(_OVERWRITE_MODE))
+        return _is_dynamic({**self.latest, **self.settings}.get(OVERWRITE_MODE))
 
     def settings_for(self, factory: Factory) -> state.Settings:
         """Return what the call is known to have set as, or on behalf of, a cached factory."""
@@ -91,9 +91,9 @@ class Inheritance:
 
     def prefer_dynamic_overwrite(self) -> None:
         """Choose dynamic if it is possible, because a wrong static overwrite deletes data."""
-        if any(map(_is_dynamic, self.candidates.get(_OVERWRITE_MODE, ()))):
-            self.candidates[_OVERWRITE_MODE].add(self.settings.get(_OVERWRITE_MODE))
-            self.settings[_OVERWRITE_MODE] = "dynamic"
+        if any(map(_is_dynamic, self.candidates.get(OVERWRITE_MODE, ()))):
+            self.candidates[OVERWRITE_MODE].add(self.settings.get(OVERWRITE_MODE))
+            self.settings[OVERWRITE_MODE] = "dynamic"
 
     def warn(self, factory: Factory, handler: str, session: SparkSession) -> None:
         """Warn about each setting for which the factory may need another value than it has."""
@@ -101,7 +101,7 @@ class Inheritance:
         for key, values in sorted(self.candidates.items()):
             if values <= {actual.get(key)}:
                 continue
-            if key == _OVERWRITE_MODE and _is_dynamic(actual.get(key)):
+            if key == OVERWRITE_MODE and _is_dynamic(actual.get(key)):
                 choice = "dynamic overwrite, which keeps the other partitions"
             elif key in self.settings:
                 choice = "the value of the cached session"
@@ -147,7 +147,7 @@ def inherit(
         if kept is not None:  # a handler can have been the first to call the helper
             found.add_candidates(state.HANDLER_OPTIONS.get(kept, {}))
         if was_dynamic:
-            found.settings[_OVERWRITE_MODE] = "dynamic"
+            found.settings[OVERWRITE_MODE] = "dynamic"
     found.prefer_dynamic_overwrite()
     if kept is None:
         # These only cause a warning, because another thread can have used the cache.

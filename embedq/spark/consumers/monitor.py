@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.spark.consumers.progress import ProgressWriter
+from embedq.spark.consumers.running_writes import RunningWrites
 from embedq.spark.sessions import is_alive, record_queries, set_active
 from embedq.support.locks import new_rlock
 
@@ -100,6 +101,8 @@ class Job:
     on_cancel: Callable[[str], None] = lambda _reason: None
     #: Set if the message is the call of a job, and Spark has task counts.
     writer: ProgressWriter | None = None
+    #: The writes that a cancellation lets finish.
+    writes: RunningWrites = field(default_factory=RunningWrites)
     progress: Progress = field(default_factory=Progress)
     #: The reason for cancellation: "timeout", "drain", "lease_lost" or "request".
     cancelled: str | None = None
@@ -153,10 +156,24 @@ class Job:
                     context.setLocalProperty(name, None)  # type: ignore[arg-type]
                 sessions.setActiveSession(active.get() if active.nonEmpty() else None)
 
+    @contextmanager
+    def unlabelled(self) -> Iterator[None]:
+        """Exempt the jobs that this thread starts from cancellation. They keep their group."""
+        had_tag = False
+        with suppress(Exception):  # the context has stopped
+            had_tag = self.labels.tag in self.context.getJobTags()
+            self.context.removeJobTag(self.labels.tag)
+        try:
+            yield
+        finally:
+            if had_tag:
+                with suppress(Exception):
+                    self.context.addJobTag(self.labels.tag)
+
     def interrupt(self) -> None:
         """Cancel the running jobs and begin to stop the streaming queries."""
         self.context.cancelJobsWithTag(self.labels.tag)
-        if not self._query_runs:
+        if not self._query_runs or self.writes.delays_streams():
             return
         for query in [query for each in self.sessions for query in each.streams.active]:
             if query.runId in self._query_runs and query.runId not in self._stoppers:
@@ -238,6 +255,16 @@ class ConnectJob(Job):
             for session in self.sessions:
                 session.addTag(self.labels.tag)
                 stack.callback(session.removeTag, self.labels.tag)
+            yield
+
+    @contextmanager
+    def unlabelled(self) -> Iterator[None]:
+        """Exempt the operations that this thread starts from interruption."""
+        with ExitStack() as stack:
+            for session in self.sessions:
+                if self.labels.tag in session.getTags():
+                    session.removeTag(self.labels.tag)
+                    stack.callback(session.addTag, self.labels.tag)
             yield
 
     def interrupt(self) -> None:

@@ -304,7 +304,7 @@ def _execute_command(
     original: Callable[..., Any], client: Any, /, command: Any, *args: Any, **named: Any
 ) -> Any:
     send = functools.partial(original, client, command, *args, **named)
-    return _send_checked(send, lambda: classify_connect(command, "command_type"))
+    return _send_checked(send, lambda: classify_connect(client, command, "command_type"))
 
 
 def _to_table(
@@ -312,7 +312,7 @@ def _to_table(
 ) -> Any:
     """Check a call such as `catalog.dropTable()`, which Connect sends as a query."""
     send = functools.partial(original, client, plan, *args, **named)
-    return _send_checked(send, lambda: classify_connect(plan.root.catalog, "cat_type"))
+    return _send_checked(send, lambda: classify_connect(client, plan.root.catalog, "cat_type"))
 
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread) -> None:
