@@ -46,6 +46,7 @@ IN_MEMORY = {
     "limit_keys_exchange", "report_metrics", "report_process",
     "schedule_withdraw", "job_renew_failure_handlers", "exchange_subscribers",
     "set_attempt_limits", "job_report_waiting", "report_timeout", "job_report_write",
+    "take_write_turn",
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",

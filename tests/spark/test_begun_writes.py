@@ -1,10 +1,8 @@
 """A write that has begun leaves its old rows or all its new rows, however its call is stopped."""
 
-import subprocess
-import sys
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import patch
 
 import pytest
 
@@ -12,12 +10,11 @@ from embedq import Broker, RetryPolicy, current_job
 from embedq.spark import cancel_job, running_jobs
 from embedq.spark.consumers import turns
 from embedq.workers.shutdown import Signals, drain_on_signal
-from tests import processes
 from tests.polling import wait_until
 from tests.spark import begun_writes
 from tests.spark.begun_writes import NEW, Gate, append, create, read, replace
 from tests.spark.handlers import ONCE, WAIT_S
-from tests.spark.stopped_writes import database
+from tests.spark.stopped_writes import database, in_call, is_refused
 
 TWICE = RetryPolicy(max_attempts=2, base=0)
 
@@ -209,24 +206,20 @@ def test_appends_to_one_folder_take_turns_whatever_they_call_it(spark, path, tmp
     assert turns._waiting == {}
 
 
-HOLDER = """
-import sys
-from embedq.spark.consumers.turns import turn
-with turn(sys.argv[1], lambda: None):
-    print("ready", flush=True)
-    sys.stdin.read()
-"""
+@pytest.mark.parametrize("first", ["TRUNCATE TABLE {}", "DROP TABLE {}"])
+def test_stopped_call_fills_the_table_that_it_has_just_emptied_once(spark, tmp_path, first):
+    def fill(name):
+        spark.range(100, 102).selectExpr("id", "1 p").write.mode("append").saveAsTable(name)
 
+    def call(stop):
+        with patch("embedq.spark.consumers.fence._REFILL_S", 0):
+            spark.sql(first.format(earlier))
+        spark.sql(first.format(recent.upper()))
+        stop()
+        names = [earlier, other, f"fence.{recent}", recent]
+        return [is_refused(fill, name) for name in names]
 
-@pytest.mark.parametrize("is_killed", [False, True])
-def test_processes_take_turns_and_leave_no_file(tmp_path, is_killed):
-    command, pipe = [sys.executable, "-c", HOLDER, key := str(tmp_path)], subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as holder:
-        processes.line_of(holder)
-        with pytest.raises(LookupError), turns.turn(key, Mock(side_effect=LookupError)):
-            pass
-        with turns.turn(f"{key}/other", Mock(side_effect=LookupError)):
-            pass
-        with turns.turn(key, holder.kill if is_killed else holder.stdin.close):
-            assert turns._lock_path(key).exists()
-    assert not turns._lock_path(key).exists()
+    with database(spark):
+        earlier, other, recent = (create(spark, "table", tmp_path) for _ in range(3))
+        assert in_call(spark, tmp_path, call) == [True, True, False, True]
+        assert read(spark, recent) == NEW

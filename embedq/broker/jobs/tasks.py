@@ -48,15 +48,6 @@ def observe_job(engine: Core, seq: int) -> JobRecord | None:
     return record
 
 
-def report_write(engine: Core, seq: int, seconds: float) -> None:
-    """Implement `Admin.job_report_write`."""
-    now, reports = engine.monotonic(), engine.finishing_writes
-    reports[seq] = now + seconds
-    for other, expiry in reports.copy().items():
-        if expiry <= now:
-            reports.pop(other, None)
-
-
 def has_timed_out(engine: Core, queue: str, seq: int) -> bool:
     """Return whether a job keeps its keys because its function runs past its timeout."""
     state = engine.queues.get(queue)

@@ -196,7 +196,7 @@ def _jvm_write(client: Any, target: str, method: str, argument: str, table: Name
     if name == _WRITER_V2:
         return writes.describe_table_writer(method, table)
     if name == _CATALOG:
-        return writes.describe_table_writer("overwrite", parse_name(argument))
+        return writes.describe_table_writer(method, parse_name(argument))
     return None if name in {None, _STREAM_WRITER} else Write()
 
 

@@ -8,15 +8,18 @@ write that is unsafe to cancel runs without the call's tag, and writes to one fo
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from embedq.broker.backend import Backend
+from embedq.clock import SystemClock
 from embedq.errors import StaleLease
 from embedq.spark.consumers import state, turns
 from embedq.spark.consumers.commands import Command, Effect, is_jvm_error, jvm_object_id
-from embedq.spark.consumers.monitor import Job
+from embedq.spark.consumers.monitor import STOP_TIMEOUT_S, Job
 from embedq.spark.consumers.sql_text import Name, parse_name, quote_name
 from embedq.spark.consumers.targets import TargetCheck
 from embedq.spark.consumers.writes import Mode, Write
@@ -27,6 +30,9 @@ if TYPE_CHECKING:
 
 #: A catalog, a database and a table.
 _FULL_NAME_PARTS: Final = 3
+#: A stopped call may fill a table if it has emptied it this recently. It is less than the time
+#: after which a call that has timed out is abandoned and retried.
+_REFILL_S: Final = STOP_TIMEOUT_S
 #: The local property of a streaming query's thread, which also calls `foreachBatch`.
 _QUERY_PROPERTY: Final = "sql.streaming.queryId"
 
@@ -37,14 +43,15 @@ class WriteFence:
     `stop_reason` returns None unless the call was stopped.
     """
 
-    def __init__(self, job: Job, stop_reason: Callable[[], str | None]) -> None:
-        self._job, self._session = job, job.session
+    def __init__(self, job: Job, backend: Backend, stop_reason: Callable[[], str | None]) -> None:
+        self._job, self._session, self._backend = job, job.session, backend
         self._stop_reason = stop_reason
         #: The tables that the call has created or renamed. The names are qualified only when
         #: necessary, because that takes further requests.
         self._own_tables: set[Name] = set()
-        #: The unqualified names, in lower case, of the tables whose rows the call has removed.
-        self._emptied_tables: set[str] = set()
+        #: The keys of the tables that the call has dropped or deleted rows from. The value is the
+        #: monotonic time until which it may begin to fill one despite a stop.
+        self._emptied: dict[str, float] = {}
         #: The table of each result of `writeTo()`, by its id in the JVM.
         self._writer_tables: dict[str, Name] = {}
 
@@ -77,52 +84,64 @@ class WriteFence:
     def _prepare(
         self, command: Command, session: SparkSession, table: Name, stack: ExitStack
     ) -> bool:
-        """Check a command, and return whether it is a write that must finish."""
-        if command.effect in {Effect.APPEND, Effect.REPLACE}:
-            return self._begin_write(command, session, table, stack)
+        """Check a command, and return whether it is a write that must finish.
+
+        The caller closes `stack` after the command.
+        """
         if command.effect is Effect.USE:
             self._qualify_own_tables(session)
+        elif (write := _describe(command, table)) is not None:
+            return self._begin_write(command, write, session, stack)
         elif command.effect is not Effect.NONE:
             is_drop = command.effect is Effect.DROP_TABLE and bool(command.removes)
-            if is_drop and not _is_missing(session, command.removes):
-                self._emptied_tables.add(command.removes[-1].lower())
-            self._check(command, session)
+            drops_rows = is_drop and not _is_missing(session, command.removes)
+            keys = [_table_key(session, command.removes)] if drops_rows else []
+            if not self._check(command, session):
+                stack.callback(self._note_emptied, keys)
         return False
 
     def _begin_write(
-        self, command: Command, session: SparkSession, table: Name, stack: ExitStack
+        self, command: Command, write: Write, session: SparkSession, stack: ExitStack
     ) -> bool:
-        """Check a write and wait for its turn, which `stack` ends. Return if it must finish."""
-        was_stopped = self._check(command, session)
-        try:
-            write = command.describe(table)
-        except Exception:  # noqa: BLE001 - the command reports its own errors
-            write = Write()
-        if write is None:
-            return False
+        """Check a write and wait for its turn. Return whether it must finish."""
+        tables = {_table_key(session, name): name for name in write.tables}
         is_stream = _is_in_stream(self._session)
-        check = partial(self._check_write, command, session, is_stream=is_stream)
+
+        def check() -> bool:
+            if write.mode is not Mode.DELETE and not is_stream and self._may_refill(tables):
+                return False
+            if is_stream and (self._job.writes.are_streams_stopping or _is_interrupted(session)):
+                raise _refusal("its streaming query is stopping")
+            return self._check(command, session)
+
+        was_stopped = check()
         targets = TargetCheck(
             session,
             stack,
-            partial(turns.turn, check=check),
+            partial(turns.turn, backend=self._backend, check=check),
             interrupts_driver=is_stream or is_connect(session),
         )
-        is_safe = targets.prepare(write, lambda name: _qualified(name, _current_database(session)))
-        names = {each[-1].lower() for each in write.tables}
-        # Cancelling the write that fills an emptied table again would leave it without rows.
-        must_finish = not is_safe or bool(names & self._emptied_tables)
+        is_safe = targets.prepare(write, tables)
+        # Cancelling the write that fills an emptied table would leave it without rows.
+        emptied = tables.keys() & self._emptied.keys()
+        must_finish = not is_safe or bool(emptied)
         if must_finish and not was_stopped:
             stack.enter_context(self._job.writes.add(is_stream=is_stream))
         check()  # either this sees a stop, or the stop sees the write
-        if write.mode is Mode.MODIFY or (write.mode is not Mode.APPEND and not is_safe):
-            self._emptied_tables |= names
+        if emptied and not was_stopped and self._job.cancelled is not None:
+            self._job.on_delay()  # it begins after the stop
+        if write.mode is Mode.DELETE:
+            stack.callback(self._note_emptied, tables)
+        else:
+            self._emptied |= dict.fromkeys(emptied, -inf)
         return must_finish
 
-    def _check_write(self, command: Command, session: SparkSession, *, is_stream: bool) -> None:
-        if is_stream and (self._job.writes.are_streams_stopping or _is_interrupted(session)):
-            raise _refusal("its streaming query is stopping")
-        self._check(command, session)
+    def _note_emptied(self, keys: Iterable[str]) -> None:
+        self._emptied |= dict.fromkeys(keys, SystemClock.monotonic() + _REFILL_S)
+
+    def _may_refill(self, keys: Iterable[str]) -> bool:
+        deadline = min((self._emptied.get(key, -inf) for key in keys), default=-inf)
+        return SystemClock.monotonic() < deadline and not self._job.finished
 
     def _check(self, command: Command, session: SparkSession) -> bool:
         """Raise StaleLease unless a command is allowed. Return whether the call was stopped."""
@@ -171,6 +190,18 @@ class WriteFence:
             database = _current_database(session)
             self._own_tables -= names
             self._own_tables |= {_qualified(each, database) for each in names}
+
+
+def _describe(command: Command, table: Name) -> Write | None:
+    if command.effect not in {Effect.APPEND, Effect.REPLACE}:
+        return None
+    with suppress(Exception):  # the command reports its own errors
+        return command.describe(table)
+    return Write()
+
+
+def _table_key(session: SparkSession, table: Name) -> str:
+    return f"table {quote_name(_qualified(table, _current_database(session))).lower()}"
 
 
 def _refusal(reason: str) -> StaleLease:

@@ -99,6 +99,8 @@ class Job:
     is_held: Callable[[], bool] = lambda: True
     on_progress: Callable[[Progress], None] = lambda _progress: None
     on_cancel: Callable[[str], None] = lambda _reason: None
+    #: Reports that a cancelled call waits for its writes.
+    on_delay: Callable[[], None] = lambda: None
     #: Set if the message is the call of a job, and Spark has task counts.
     writer: ProgressWriter | None = None
     #: The writes that a cancellation lets finish.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import posixpath
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -59,11 +59,14 @@ class TargetCheck:
         self._session, self._turns, self._take_turn = session, turns, take_turn
         self._interrupts_driver = interrupts_driver
 
-    def prepare(self, write: Write, qualify: Callable[[Name], Name]) -> bool:
-        """Wait for the turn of a write, and return whether it is safe to cancel."""
+    def prepare(self, write: Write, tables: Mapping[str, Name]) -> bool:
+        """Wait for the turn of a write, and return whether it is safe to cancel.
+
+        `tables` has the tables of the write by a key that is equal for all their spellings.
+        """
         results, folders = [], []
         # Every write takes its turns in the same order, so that two cannot deadlock.
-        for key, name in sorted({_table_key(qualify(x)): x for x in write.tables}.items()):
+        for key, name in sorted(tables.items()):
             with ExitStack() as turn:
                 turn.enter_context(self._take_turn(key))
                 is_safe, folder = self._check_table(write, name)
@@ -187,10 +190,6 @@ def _split(uri: str) -> tuple[str, str, str]:
     assert match is not None  # noqa: S101 - each part is optional
     scheme, authority, rest = match.groups("")
     return scheme.lower(), authority, rest
-
-
-def _table_key(name: Name) -> str:
-    return f"table {quote_name(name).lower()}"
 
 
 def _is_safe_as_new_table(write: Write) -> bool:

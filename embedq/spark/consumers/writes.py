@@ -24,8 +24,10 @@ class Mode(Enum):
     APPEND = auto()
     #: Replaces all of them, or with dynamic overwrite only some partitions.
     OVERWRITE = auto()
-    #: Replaces or deletes some of them, regardless of the overwrite mode.
+    #: Replaces some of them, regardless of the overwrite mode.
     MODIFY = auto()
+    #: Deletes some or all of them, and adds none.
+    DELETE = auto()
     #: Can delete the table or folder first. This is also the mode of an unknown write.
     RECREATE = auto()
 
@@ -56,17 +58,18 @@ _SQL_TARGETS: Final = {
     rf"{_INSERT}into (?:table )?{_TARGET}(?=.* replace (?:where|using|on)\b)": Mode.MODIFY,
     rf"{_INSERT}into (?:table )?{_TARGET}": Mode.APPEND,
     r"insert (?:with schema evolution|overwrite|into|\$)": Mode.RECREATE,  # a computed target
-    rf"(?:merge (?:with schema evolution )?into|delete from|^update) {_TARGET}": Mode.MODIFY,
-    rf"^(?:truncate|alter) table {_TARGET}": Mode.MODIFY,
+    rf"(?:merge (?:with schema evolution )?into|^update) {_TARGET}": Mode.MODIFY,
+    rf"(?:delete from|^(?:truncate|alter) table) {_TARGET}": Mode.DELETE,
     rf"^create (?:external )?table (?:if not exists )?{_TARGET}": Mode.APPEND,
     rf"^(?:create or )?replace table {_TARGET}": Mode.RECREATE,
 }
-#: The methods of `DataFrameWriterV2`.
+#: The methods of `DataFrameWriterV2` and the catalog.
 _V2_MODES: Final = {
     "append": Mode.APPEND,
     "create": Mode.APPEND,
     "overwrite": Mode.MODIFY,
     "overwritePartitions": Mode.MODIFY,
+    "truncateTable": Mode.DELETE,
 }
 
 
@@ -90,7 +93,7 @@ def describe_sql(statement: Statement) -> Write:
 
 
 def describe_table_writer(method: str, table: Name) -> Write:
-    """Describe the call of a method of `DataFrameWriterV2`."""
+    """Describe the call of a method of `DataFrameWriterV2` or the catalog."""
     return Write(_V2_MODES.get(method, Mode.RECREATE), (table,) if table else ())
 
 
@@ -136,7 +139,7 @@ def describe_connect(client: Any, kind: str, body: Any) -> Write:
     if kind == "merge_into_table_command":
         return describe_table_writer("overwrite", parse_name(body.target_table_name))
     if kind == "truncate_table":
-        return describe_table_writer("overwrite", parse_name(body.table_name))
+        return describe_table_writer("truncateTable", parse_name(body.table_name))
     if kind != "write_operation":
         return Write()
     options = {key.lower(): value for key, value in body.options.items()}
