@@ -350,8 +350,8 @@ def test_isolated_runs_share_workers_and_leave_no_query_or_listener(broker, spar
 
     run, queries = declare(broker, session, "isolated"), []
     (empty := tmp_path / "empty").mkdir()
-    before = listeners()
-    assert run(daemon) == run(daemon)
+    first, before = run(daemon), listeners()  # the factory's session has a listener too
+    assert run(daemon) == first
     run(lambda s: queries.append(s.readStream.text(str(empty)).writeStream.format("noop").start()))
     assert (queries[0].isActive, listeners()) == (False, before)
 
