@@ -104,6 +104,23 @@ def test_handlers_finish_within_the_grace_period_or_are_released(project):
     assert not any(line[:3] == ["v2", "slow", "1"] for line in project.records())
 
 
+#: Makes every call count as a Spark write that must finish.
+WRITING = """
+from embedq.workers.thread_pool import ThreadPool
+ThreadPool.is_writing = property(lambda pool: pool.busy)
+"""
+
+
+def test_reload_waits_for_a_spark_write(project):
+    project.write("v1", extra=WRITING)
+    project.start()
+    project.put("slow 8")
+    project.wait_for_record("v1", "slow")
+    project.write("v2")
+    project.wait("running", 2)
+    assert ["v1", "done", "slow", "8"] in project.records()
+
+
 def test_worker_processes_are_reloaded_and_ctrl_c_stops_everything(project):
     project.write("v1", 'pool="process", concurrency=2')
     project.start()

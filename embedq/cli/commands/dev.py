@@ -326,6 +326,9 @@ class Supervisor:
         if message["released"] or message["stuck"]:
             self._log("left", f"{message['released']} released, {message['stuck']} stuck")
 
+    def _on_writing(self, child: Child, _message: dict[str, Any]) -> None:
+        child.restart_deadline()
+
     def _on_exiting(self, child: Child, _message: dict[str, Any]) -> None:
         child.set_deadline()
 
@@ -419,6 +422,13 @@ class Child:
             self._timer = threading.Timer(GRACE_S + _KILL_DELAY_S, self._kill_tree)
             self._timer.daemon = True
             self._timer.start()
+
+    def restart_deadline(self) -> None:
+        """Give a stopping child its full time again."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            self.set_deadline()
 
     def kill(self) -> None:
         """Kill the child and its subprocesses immediately."""

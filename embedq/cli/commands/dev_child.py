@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -29,12 +30,14 @@ from embedq.support.database_url import with_password
 from embedq.support.locks import new_lock
 from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
 from embedq.workers.debugger import pause_timeouts_in_debugger
+from embedq.workers.manager import ConsumerManager
 
 #: How long handlers may take to finish before a reload.
 GRACE_S: Final = 2.0
 #: A child whose parent has died exits after this long, even if its handlers are stuck.
 _ORPHAN_S: Final = 4.0
 _WAIT_S: Final = 60.0
+_WRITE_POLL_S: Final = 0.5
 ORPHANED: Final = 71
 #: Holds the URL of --db with its password, because other users can read a command line.
 URL_VARIABLE: Final = "_EMBEDQ_DEV_URL"
@@ -126,11 +129,21 @@ def _run(parent: Parent, broker: Broker) -> None:
         end = threading.Timer(_ORPHAN_S, os._exit, [ORPHANED])
         end.daemon = True
         end.start()
+    report_writes = partial(_report_writes, parent, broker.holder.runner)
+    threading.Thread(target=report_writes, name="embedq-writes", daemon=True).start()
     report = broker.stop(GRACE_S)
     if report is not None:
         parent.send("drained", released=report.released, stuck=report.stuck)
         if report.stuck:
             os._exit(0)  # stuck threads would block a normal exit
+
+
+def _report_writes(parent: Parent, manager: ConsumerManager | None) -> None:
+    """Keep the parent from killing this process while the drain waits for a Spark write."""
+    while manager is not None and manager.report is None:
+        if any(pool.is_writing for pool in manager.pools):
+            parent.send("writing")
+        time.sleep(_WRITE_POLL_S)
 
 
 if __name__ == "__main__":
