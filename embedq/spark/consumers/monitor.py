@@ -11,7 +11,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import astuple, dataclass, field
 from time import sleep
 from typing import TYPE_CHECKING, Any, Final
@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, short_repr
 from embedq.spark.consumers.progress import ProgressWriter
+from embedq.spark.consumers.running_writes import RunningWrites
 from embedq.spark.sessions import is_alive, record_queries, set_active
 from embedq.support.locks import new_rlock
 
@@ -92,12 +93,18 @@ class Job:
     id: str
     attempt: int
     started: float
+    #: The sessions from which `session` was copied. A handler can use them through a variable.
+    ancestors: list[SparkSession] = field(default_factory=list)
     #: Returns whether the lease is still held.
     is_held: Callable[[], bool] = lambda: True
     on_progress: Callable[[Progress], None] = lambda _progress: None
     on_cancel: Callable[[str], None] = lambda _reason: None
+    #: Reports that a cancelled call waits for its writes.
+    on_delay: Callable[[], None] = lambda: None
     #: Set if the message is the call of a job, and Spark has task counts.
     writer: ProgressWriter | None = None
+    #: The writes that a cancellation lets finish.
+    writes: RunningWrites = field(default_factory=RunningWrites)
     progress: Progress = field(default_factory=Progress)
     #: The reason for cancellation: "timeout", "drain", "lease_lost" or "request".
     cancelled: str | None = None
@@ -119,10 +126,17 @@ class Job:
         """The session's SparkContext."""
         return self.session.sparkContext
 
+    @property
+    def sessions(self) -> list[SparkSession]:
+        """The sessions in which the handler's work is cancelled."""
+        return [self.session, *self.ancestors]
+
     @contextmanager
     def track(self) -> Iterator[None]:
         """Label the jobs and record the streaming queries that this thread starts."""
-        with self.label(), record_queries(self.session, self.labels.tag, self._query_runs):
+        with self.label(), ExitStack() as stack:
+            for session in self.sessions:
+                stack.enter_context(record_queries(session, self.labels.tag, self._query_runs))
             yield
 
     @contextmanager
@@ -144,12 +158,26 @@ class Job:
                     context.setLocalProperty(name, None)  # type: ignore[arg-type]
                 sessions.setActiveSession(active.get() if active.nonEmpty() else None)
 
+    @contextmanager
+    def unlabelled(self) -> Iterator[None]:
+        """Exempt the jobs that this thread starts from cancellation. They keep their group."""
+        had_tag = False
+        with suppress(Exception):  # the context has stopped
+            had_tag = self.labels.tag in self.context.getJobTags()
+            self.context.removeJobTag(self.labels.tag)
+        try:
+            yield
+        finally:
+            if had_tag:
+                with suppress(Exception):
+                    self.context.addJobTag(self.labels.tag)
+
     def interrupt(self) -> None:
         """Cancel the running jobs and begin to stop the streaming queries."""
         self.context.cancelJobsWithTag(self.labels.tag)
-        if not self._query_runs:
+        if not self._query_runs or self.writes.delays_streams():
             return
-        for query in self.session.streams.active:
+        for query in [query for each in self.sessions for query in each.streams.active]:
             if query.runId in self._query_runs and query.runId not in self._stoppers:
                 # stop() blocks until the current batch ends, which must not delay other jobs.
                 stopper = threading.Thread(
@@ -225,15 +253,28 @@ class ConnectJob(Job):
     @contextmanager
     def label(self) -> Iterator[None]:
         """Tag the operations that this thread starts."""
-        self.session.addTag(self.labels.tag)
-        try:
+        with ExitStack() as stack:
+            for session in self.sessions:
+                session.addTag(self.labels.tag)
+                stack.callback(session.removeTag, self.labels.tag)
             yield
-        finally:
-            self.session.removeTag(self.labels.tag)
+
+    @contextmanager
+    def unlabelled(self) -> Iterator[None]:
+        """Exempt the operations that this thread starts from interruption."""
+        with ExitStack() as stack:
+            for session in self.sessions:
+                if self.labels.tag in session.getTags():
+                    session.removeTag(self.labels.tag)
+                    stack.callback(session.addTag, self.labels.tag)
+            yield
 
     def interrupt(self) -> None:
         """Interrupt the tagged operations, including streaming queries."""
         self.session.interruptTag(self.labels.tag)
+        for session in self.ancestors:
+            with suppress(Exception):  # a copy outlives a session that was closed
+                session.interruptTag(self.labels.tag)
 
     def poll(self) -> Progress:
         """Return zero counts."""
