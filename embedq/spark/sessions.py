@@ -31,6 +31,7 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.spark import settings, stale_objects
 from embedq.spark.dependencies import require, require_data_source
 from embedq.spark.java import java_home
+from embedq.spark.missing_text import keep_missing_text
 from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 
@@ -109,6 +110,7 @@ def session(
             if not settings.is_submitted():
                 _launch_jvm({"spark.app.name": app_name, **chosen})
         started = builder.config(map=dict(chosen)).getOrCreate()
+    keep_missing_text(started)
     _defaults[started] = defaults
     return started
 
