@@ -279,6 +279,13 @@ class ScheduleNotFound(JobError):
     hint = "check the name, or start the application that declares the schedule"
 
 
+class StreamNotFound(JobError):
+    """No supervised stream has this name."""
+
+    code = "stream_not_found"
+    hint = "check the name, or start the application that declares the stream"
+
+
 class OutboxError(EmbedqError):
     """The application's database, which contains the outbox, cannot be used."""
 

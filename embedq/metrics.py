@@ -9,15 +9,17 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from datetime import datetime
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
 from embedq.access.location import locate
 from embedq.access.observer import NO_RESPONSE, TIMEOUT_S, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
+from embedq.broker.monitoring.streams import StreamState
 from embedq.errors import EmbedqError, MissingExtra, WrongVersion, invalid_value
 from embedq.support.extras import install_hint
 
@@ -72,6 +74,14 @@ _LISTENER_HELP: Final = {
     "received_bytes": "Bytes received from clients.",
     "sent_bytes": "Bytes sent to clients.",
 }
+_STREAM_GAUGES: Final = (
+    ("embedq_stream_failures", "failures", "Failures since the latest progress."),
+    ("embedq_stream_last_error_timestamp_seconds", "last_error_at", "Time of the latest failure."),
+    ("embedq_stream_last_batch", "last_batch", "Number of the latest completed batch."),
+    ("embedq_stream_last_batch_timestamp_seconds", "last_batch_at", "Time of that batch."),
+    ("embedq_stream_rows_per_second", "rows_per_second", "Input rate in the last minute."),
+    ("embedq_stream_lag_seconds", "lag_s", "Age of the oldest unread message."),
+)
 #: The events that are exported as values of the `outcome` label.
 _OUTCOMES: Final = (
     "acked",
@@ -248,6 +258,7 @@ class _Scrape(NamedTuple):
             yield from _disk(Path(path).resolve())
         with suppress(EmbedqError):
             yield from _outboxes(backend, path)
+            yield from _streams(backend, path)
         if backend is not None:
             yield from _counters(stats)
             with suppress(EmbedqError):  # The host can exit during the scrape.
@@ -298,6 +309,28 @@ def _outboxes(backend: Backend | None, path: str) -> list[Metric]:
             unreadable.add_metric(labels, each.unreadable)
             age.add_metric(labels, max(0, now - (each.oldest_ms or now)) / 1000)
     return [up, pending, unreadable, age] if reports else []
+
+
+def _streams(backend: Backend | None, path: str) -> Iterator[Metric]:
+    view = detached_view(path).without_host() if backend is None else HostView(backend)
+    if not (streams := view.stream_list()):
+        return
+    states = GaugeMetricFamily(
+        "embedq_stream_state", "1 for the current state.", labels=["stream", "state"]
+    )
+    starts = CounterMetricFamily("embedq_stream_starts", "Runs started.", labels=["stream"])
+    for each in streams:
+        starts.add_metric([each.name], each.starts)
+        for state in get_args(StreamState):
+            states.add_metric([each.name, state], int(each.state == state))
+    yield from (states, starts)
+    for name, attribute, text in _STREAM_GAUGES:
+        family = GaugeMetricFamily(name, text, labels=["stream"])
+        for each in streams:
+            if (value := getattr(each, attribute)) is not None:
+                number = value.timestamp() if isinstance(value, datetime) else value
+                family.add_metric([each.name], number)
+        yield family
 
 
 def _disk(path: Path) -> Iterator[Metric]:

@@ -15,6 +15,13 @@ _ESCAPED: Final = re.compile(b"%([0-9A-F]{2})")
 _ZERO: Final = "%00"
 #: The queues in which protocols store their settings. Their messages are not a backlog.
 SETTINGS_QUEUES: Final = frozenset({"@tmq", "@zbus"})
+#: Precedes the name of a supervised stream in the name of its internal queue.
+STREAM_QUEUE_PREFIX: Final = "@stream:"
+
+
+def is_stream_queue(name: str) -> bool:
+    """Return whether this is a stream's internal queue, which lists and joins omit."""
+    return name.startswith(STREAM_QUEUE_PREFIX)
 
 
 def check_queue_name(name: str) -> str:

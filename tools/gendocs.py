@@ -41,6 +41,7 @@ API: Final = """
     embedq.jobs.named:NamedJob embedq.jobs.logs.records:JobLogRecord embedq:JobLogFilter
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq:gather embedq:wait_for embedq:sleep embedq:first embedq:continue_as
+    embedq.app.streams:Streams embedq.broker.monitoring.streams:StreamStatus
     embedq.jobs.context:JobContext embedq:Outbox embedq:OutboxStatus
     embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
 """.split()
@@ -52,7 +53,7 @@ _INTERNAL: Final = """
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
     Jobs.child_drafts Jobs.compute_keys Jobs.declared Jobs.put Job.result_codec
     Job.overridden_options JobContext.is_suspending JobContext.waits JobContext.scheduler
-    JobContext.is_main_task Broker.loop
+    JobContext.is_main_task Broker.loop Streams.add Streams.wait_until_idle
 """.split()
 
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from embedq.broker.monitoring.counts_report import CountsReport
     from embedq.broker.monitoring.history import JobStats, QueueInterval
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
+    from embedq.broker.monitoring.streams import StreamStatus
     from embedq.ids import MessageIds
     from embedq.storage.read.job_logs import AttemptLines
     from embedq.storage.read.job_scan import JobFilter, ScanResult
@@ -158,6 +159,10 @@ class HostView:
     def schedule_list(self) -> list[ScheduleRecord]:
         """Return all schedules in name order."""
         return self._admin.schedule_list()
+
+    def stream_list(self) -> list[StreamStatus]:
+        """Return all supervised streams in name order."""
+        return self._admin.stream_list()
 
     def outbox_job(self, key: str) -> int | None:
         """Return the seq of a relayed call, 0 if its job is gone, or None for an unknown key."""

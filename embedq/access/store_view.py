@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from embedq.access import stored_dead_letters as stored_letters, stored_stats
     from embedq.broker.backend import Backend
     from embedq.broker.dead_letters import DeadLetters
-    from embedq.broker.monitoring import counts_report, history
+    from embedq.broker.monitoring import counts_report, history, streams
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.redaction import Redact
     from embedq.storage.database import Connection
@@ -40,6 +40,7 @@ else:
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
     history = lazy_module("embedq.broker.monitoring.history", globals())
+    streams = lazy_module("embedq.broker.monitoring.streams", globals())
 
 T = TypeVar("T")
 
@@ -307,6 +308,11 @@ class StoreView(StoreQueries):
         if all(record.last_state != "running" for record in records):
             return records
         return self._corrected(records, lambda host: host.admin.schedule_list())
+
+    def stream_list(self) -> list[streams.StreamStatus]:
+        """Return all supervised streams in name order. Without a host, none is running."""
+        stored = streams.stream_statuses(self)
+        return stored and self._corrected(stored, lambda host: host.admin.stream_list())
 
     def schedule_page(self, offset: int, limit: int) -> tuple[list[jobs.ScheduleRecord], bool]:
         """Return a part of `schedule_list`, and whether more schedules follow."""

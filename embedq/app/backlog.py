@@ -11,6 +11,7 @@ from typing import Final
 from embedq.app.host import Host
 from embedq.app.roles import Node
 from embedq.errors import EmbedqError
+from embedq.names import is_stream_queue
 
 _log = logging.getLogger("embedq")
 
@@ -38,6 +39,8 @@ def log_backlog(node: Node, groups: _Groups, failed: _Groups) -> None:
 
 def _log_groups(node: Node, groups: _Groups, failed: _Groups) -> None:
     for queue, group in sorted(groups):
+        if is_stream_queue(queue):
+            continue
         try:
             stats = node.backend.admin.group_stats(queue, group)
             paused = stats.waiting and node.backend.admin.queue_stats(queue).paused

@@ -28,7 +28,7 @@ Modules by subject:
 - Recovery after a crash: `lease_recovery`, `interruptions`, `crash_reports`.
 - Maintenance and removal of messages: `maintenance`, `expiry`, `purge`, `gaps`.
 - Waiting: `join`, `idle`, `stalls`, `exit_waits`, `store_waits`.
-- Jobs and schedules: `jobs`.
+- Jobs, schedules and supervised streams: `jobs`, `streams`.
 - Statistics and logs: `monitoring`, `failure_log`.
 - Redaction of secrets: `redaction`, `redaction_rules`, `redactor`.
 """

@@ -16,6 +16,7 @@ from embedq.broker.refill import rebuild_index, recover_leases, refill_index
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import SystemClock
 from embedq.errors import GroupNotFound
+from embedq.names import is_stream_queue
 from embedq.storage.read import journal, workflows
 
 #: A queue name and a group name. None selects all consumer groups of the queue.
@@ -129,7 +130,7 @@ class IdleWait:
         for _ in selected:
             target = selected[self._position % len(selected)]
             name, group = (target, None) if isinstance(target, str) else target
-            if (queue := queues.get(name)) is not None:
+            if (queue := queues.get(name)) is not None and not is_stream_queue(name):
                 if targets is not None and group is None and not queue.groups:
                     yield queue, None
                 for each in queue.groups:

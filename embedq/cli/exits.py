@@ -58,6 +58,7 @@ ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
     (errors.UnknownMessage, Exit.NOT_FOUND),
     (errors.JobNotFound, Exit.NOT_FOUND),
     (errors.ScheduleNotFound, Exit.NOT_FOUND),
+    (errors.StreamNotFound, Exit.NOT_FOUND),
     (errors.UsageError, Exit.USAGE),
     (errors.ListenFailed, Exit.STORE),
     (errors.NetworkError, Exit.USAGE),

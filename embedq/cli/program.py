@@ -86,6 +86,16 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, entry.help) for name, entry in self.table.items()])
 
 
+class ListGroup(LazyGroup):
+    """A command group that runs `list` if no command is given."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Insert the default command."""
+        if not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names):
+            args = ["list", *args]
+        return super().parse_args(ctx, args)
+
+
 class Program(LazyGroup):
     """The root command. It turns every exception into an error message and an exit code."""
 
@@ -252,6 +262,18 @@ schedules = LazyGroup(
     help="List, set, run, backfill, pause and remove job schedules.",
 )
 
+streams = ListGroup(
+    {
+        "list": _command("streams.list_streams", "List the streams. This is the default."),
+        "pause": _command("streams.pause", "Pause a stream."),
+        "resume": _command("streams.resume", "Resume a stream."),
+        "restart": _command("streams.restart", "Start a stream again from its checkpoint."),
+        "remove": _command("streams.remove", "Forget a stream that is no longer declared."),
+    },
+    name="streams",
+    help="List, pause, resume, restart and remove supervised Spark streams.",
+)
+
 redaction = LazyGroup(
     {
         "list": _command("redaction.list_rules", "List the stored redaction rules."),
@@ -301,6 +323,7 @@ SECTIONS: Final = {
         "dev": _command("dev", "Run an application and reload it when its code changes."),
         "jobs": _group(jobs),
         "schedules": _group(schedules),
+        "streams": _group(streams),
         "workers": _command("workers", "List the worker processes and their running jobs."),
         "web": _command("web", "Serve the web dashboard."),
     },

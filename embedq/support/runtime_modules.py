@@ -16,6 +16,7 @@ JOB_MODULES: Final = (
     "embedq.app.backup",
     "embedq.app.batches",
     "embedq.app.named_calls",
+    "embedq.app.streams",
     "embedq.app.worker_info",
     "embedq.broker.aio",
     "embedq.broker.jobs.cron_hints",

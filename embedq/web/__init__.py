@@ -46,7 +46,7 @@ def app(
         api_token: Enables the JSON API for jobs below `/api/v1`, which accepts only this Bearer
             token, or each token of a list. Its first request opens the broker, as `enqueue` does.
         api_jobs: The names of the jobs that the API may access, with wildcards as in "shop.*".
-            Required with `api_token`.
+            Required with `api_token`. A supervised stream is matched as "stream:NAME".
 
     Raises:
         InvalidOption: No authentication was chosen, or an argument is invalid.

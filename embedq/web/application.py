@@ -24,7 +24,7 @@ from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState
 from embedq.web.declarations import Declarations
 from embedq.web.source import Source
-from embedq.web.views import dead_letters, history, job_list, jobs, monitoring, queues
+from embedq.web.views import dead_letters, history, job_list, jobs, monitoring, queues, streams
 
 View = Callable[[Context], Response]
 
@@ -40,6 +40,7 @@ PAGES: Final[Mapping[str, View]] = {
     "/job": jobs.job_detail,
     "/schedules": jobs.schedule_list,
     "/search": queues.search,
+    "/streams": streams.stream_list,
     "/workers": monitoring.workers,
     "/metrics": monitoring.metrics,
 }
@@ -63,6 +64,9 @@ ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {
     "/schedule/run": (jobs.confirm_run, jobs.run_schedule),
     "/schedule/pause": (None, jobs.set_schedule_paused),
     "/schedule/resume": (None, jobs.set_schedule_paused),
+    "/stream/pause": (None, streams.control),
+    "/stream/resume": (None, streams.control),
+    "/stream/restart": (None, streams.control),
 }
 _STATIC_TYPES: Final = {
     "/static/dashboard.css": "text/css",

@@ -13,7 +13,8 @@ from embedq.errors import EmbedqError
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
-    from embedq.web.context import Context
+    from embedq.names import is_stream_queue
+from embedq.web.context import Context
 
 _log = logging.getLogger("embedq.web")
 
@@ -35,6 +36,7 @@ class Declarations:
 
     def _store_queues(self, context: Context) -> None:
         declared = self._broker.holder.declarations
+        self._seen.update(filter(is_stream_queue, list(declared)))  # statistics omit them
         if declared.keys() <= self._seen:
             return
         snapshot = context.snapshot

@@ -21,7 +21,7 @@ from embedq.broker.monitoring.durations import bucket_of
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import StorageError
 from embedq.limits import LIMITS
-from embedq.names import SETTINGS_QUEUES
+from embedq.names import SETTINGS_QUEUES, is_stream_queue
 from embedq.storage.ops import AddHistory, Op
 from embedq.storage.read import history
 from embedq.storage.read.history import (
@@ -44,7 +44,11 @@ _STEP_MS, _UNSAVED_MAX = history.PERIODS["hour"]
 
 def backlogs_of(queues: Iterable[QueueState]) -> dict[int, int]:
     """Return the number of unsettled messages by queue id."""
-    return {queue.id: queue.length for queue in queues if queue.name not in SETTINGS_QUEUES}
+    return {
+        queue.id: queue.length
+        for queue in queues
+        if queue.name not in SETTINGS_QUEUES and not is_stream_queue(queue.name)
+    }
 
 
 class HistoryRecorder:

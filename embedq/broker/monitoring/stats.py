@@ -14,7 +14,7 @@ from embedq.broker.prefetched import GroupCounts
 from embedq.broker.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
-from embedq.names import SETTINGS_QUEUES
+from embedq.names import SETTINGS_QUEUES, is_stream_queue
 from embedq.storage.read import ranges
 from embedq.storage.read.history import is_failing
 from embedq.storage.read.overdue import Cursor, earliest_due
@@ -286,7 +286,8 @@ def queue_stats(engine: Core, queue: QueueState) -> QueueStats:
 def broker_stats(engine: Core, *, running: int = 0, stuck: int = 0) -> BrokerStats:
     """Return the host's statistics. The caller supplies its own `running` and `stuck` counts."""
     ensure_exact_counts(engine)
-    queues = tuple(queue_stats(engine, queue) for queue in list(engine.queues.values()))
+    listed = [each for each in list(engine.queues.values()) if not is_stream_queue(each.name)]
+    queues = tuple(queue_stats(engine, queue) for queue in listed)
     counts = engine.events.counts()
     for name in ("delivered", "acked"):
         counts.update({(name, queue.name): queue.events[name] for queue in queues})

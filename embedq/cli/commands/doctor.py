@@ -21,6 +21,7 @@ from embedq.access.view import StoreView
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
+from embedq.cli.commands.doctor_streams import check_streams
 from embedq.cli.commands.doctor_workers import check_spark_sessions, check_workers
 from embedq.cli.commands.recovery import finding_text, json_finding
 from embedq.cli.commands.stats import host_for_json, host_text
@@ -150,6 +151,7 @@ def _check_database(
         findings += _check_jobs(view, alive=alive)
         findings += check_spark_sessions(common, view)
         findings += _check_outboxes(store, facts)
+        findings += check_streams(common, view, facts, alive=alive)
     except (NotAnEmbedqFile, SchemaTooNew):
         raise
     except StoreCorrupt as error:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from embedq.names import SETTINGS_QUEUES
+from embedq.names import SETTINGS_QUEUES, is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
@@ -135,6 +135,8 @@ def collect_stats(
     complete = snapshot.saved or _add_rest(store, snapshot)
     queues = []
     for row in snapshot.queues:
+        if is_stream_queue(row.name):
+            continue
         groups = [group for group in snapshot.groups if group.queue == row.id]
         queues.append(_queue(store, snapshot, row, groups, alive=alive))
     exact = complete or signature() == before

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Proto
 from embedq.clock import Clock
 from embedq.errors import QueueNotFound, short_repr
 from embedq.ids import MessageIds
+from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
@@ -86,7 +87,7 @@ class DatabaseReader:
 
     def queues(self) -> list[str]:
         """Return the names of all queues."""
-        return [row.name for row in self.catalogue()[0]]
+        return [row.name for row in self.catalogue()[0] if not is_stream_queue(row.name)]
 
     def queue(self, name: str) -> StoredQueue:
         """Return a queue, or raise QueueNotFound."""

@@ -18,6 +18,7 @@ from typing import Final, Literal
 import msgspec
 
 from embedq.errors import MessagesGone, StoreCorrupt
+from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
@@ -498,7 +499,7 @@ def extent(connection: Connection, feed: ScanSource) -> Extent:
 
 def scan_info(connection: Connection, feed: ScanSource) -> ScanInfo:
     """Return the metadata needed to plan a scan. Raises StoreCorrupt."""
-    queues = connection.execute(sql.QUEUE_NAMES).fetchall()
+    queues = [row for row in connection.execute(sql.QUEUE_NAMES) if not is_stream_queue(row[1])]
     groups = connection.execute("SELECT id, queue, name, floor FROM consumer_group").fetchall()
     debounced = meta_by_id(connection, DEBOUNCED) if feed == "messages" else {}
     policies = connection.execute("SELECT id, policy FROM queue").fetchall() if debounced else []

@@ -1,0 +1,1 @@
+"""Supervised streams: streaming queries that run as the handler of an internal queue."""
