@@ -59,7 +59,7 @@ def test_write_is_refused_if_its_mode_cannot_be_read(spark, tmp_path, table, mon
     from py4j.protocol import Py4JError
 
     error = Py4JError("An error occurred while calling o1.curmode")  # also means a lost session
-    monkeypatch.setattr("embedq.spark.consumers.commands._save_mode", Mock(side_effect=error))
+    monkeypatch.setattr("embedq.spark.consumers.writes.save_mode", Mock(side_effect=error))
     assert in_call(spark, tmp_path, lambda stop: stop() and table.is_protected())
 
 
@@ -125,7 +125,7 @@ def test_client_asks_the_host_for_its_lease(spark, location, table, monkeypatch)
     with Broker(location) as host, Broker(location, role="client") as client:
         result = Future()
 
-        @client.job(name="load", spark=lambda: spark, spark_session="isolated")
+        @client.job(name="load", spark=lambda: spark)
         def load() -> None:
             host.get_job(current_job().id).cancel(force=True)
             result.set_result(table.is_protected())
