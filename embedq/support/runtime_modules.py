@@ -72,6 +72,7 @@ HOST_MODULES: Final = (
     "embedq.broker.jobs.backfill",
     "embedq.broker.jobs.dynamic_schedules",
     "embedq.broker.outbox",
+    "embedq.broker.streams",
     "embedq.ipc.host.database_router",
     "embedq.ipc.host.progress_recovery",
     "embedq.ipc.host.router",

@@ -10,11 +10,11 @@ import logging
 from typing import TYPE_CHECKING
 
 from embedq.errors import EmbedqError
+from embedq.names import is_stream_queue
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
-    from embedq.names import is_stream_queue
-from embedq.web.context import Context
+    from embedq.web.context import Context
 
 _log = logging.getLogger("embedq.web")
 

@@ -10,6 +10,9 @@ from urllib.parse import urlencode
 import httpx
 import uvicorn
 
+from embedq.broker.core import StoreOnlyTask
+from embedq.storage.ops.streams import SaveStream
+from embedq.storage.read.streams import StreamRecord
 from embedq.web.server import bind
 
 TOKEN = "test-token-0123456789"
@@ -98,6 +101,12 @@ def serve(app):
             thread.join()
 
 
+def store_failed_stream(broker, name, error):
+    """Store a stream that has failed, without Spark."""
+    record = StreamRecord(name, phase="failed", failures=1, error=error, error_at=1)
+    broker.backend.writer.run(StoreOnlyTask(SaveStream(name, record)))
+
+
 def fill_every_field(broker, name, value):
     """Store `name` in every kind of name and `value` in every kind of content."""
     import embedq
@@ -130,6 +139,7 @@ def fill_every_field(broker, name, value):
         job.enqueue(value, fail=True).result(60)
     job.using(delay="1d").enqueue(value)
     broker.jobs.schedules()
+    store_failed_stream(broker, name, value)
 
 
 def crawl(client, start="/"):

@@ -59,7 +59,8 @@ def check_streams(
 def _summary(status: StreamStatus) -> str:
     parts = [f"{status.name}: {status.state}"]
     if status.last_batch_at is not None:
-        parts.append(f"batch {status.last_batch} at {iso(to_ms(status.last_batch_at))}")
+        finished = iso(to_ms(status.last_batch_at.timestamp()))
+        parts.append(f"batch {status.last_batch} at {finished}")
     if status.state == "running":
         parts.append(f"{status.rows_per_second:,.0f} rows/s")
     if status.lag_s is not None:

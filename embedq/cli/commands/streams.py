@@ -43,18 +43,19 @@ def list_streams(common: GlobalOptions) -> None:
     output.echo(table(_COLUMNS, rows, "BATCH ROWS/S LAG STARTS") if rows else "no streams")
     for each in found:
         if each.last_error_at is not None:
-            time = timestamp(to_ms(each.last_error_at))
+            time = timestamp(to_ms(each.last_error_at.timestamp()))
             text = f"last error of {each.name} at {time}: {each.last_error}"
             output.echo("\n" + escape_controls(text))
 
 
 def _row(status: StreamStatus) -> tuple[str, ...]:
+    finished = status.last_batch_at
     return (
         status.name,
         status.state,
         status.worker or ABSENT,
         ABSENT if status.last_batch is None else str(status.last_batch),
-        timestamp(None if status.last_batch_at is None else to_ms(status.last_batch_at)),
+        timestamp(None if finished is None else to_ms(finished.timestamp())),
         number(round(status.rows_per_second)),
         ABSENT if status.lag_s is None else age(status.lag_s),
         number(status.starts),

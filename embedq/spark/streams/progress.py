@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from contextlib import suppress
 from datetime import datetime
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError
-from embedq.spark.datasource.positions import Offset, database_id
 from embedq.storage.read.streams import BatchRecord
 
 if TYPE_CHECKING:
@@ -40,7 +41,9 @@ class ProgressReader:
                 self._recent.append((now, progress["numInputRows"]))
                 changes["batch"] = _batch(progress)
             # A trigger that fails reports no progress.
-            changes |= {"failures": 0, "positions": self._positions(latest)}
+            changes["failures"] = 0
+            with suppress(EmbedqError):  # the host is unavailable, or its database is in memory
+                changes["positions"] = self._positions(latest)
         while self._recent and self._recent[0][0] < now - _RATE_WINDOW_MS:
             self._recent.popleft()
         seconds = max(min(now - self._started, _RATE_WINDOW_MS), 1000) / 1000
@@ -63,19 +66,19 @@ class ProgressReader:
 
     def _positions(self, progress: Any) -> tuple[tuple[int, int], ...]:  # noqa: ANN401
         """Return the id and position of each queue of this database that a source reads."""
-        positions: list[tuple[int, int]] = []
-        for source in progress["sources"]:
-            with suppress(EmbedqError):  # another kind of source, or an unavailable host
-                offset = Offset.parse(source.get("endOffset"))
-                info = self._backend.admin.feed_survey("messages")
-                if offset.feed is None and offset.database == database_id(info.key):
-                    behind = offset.behind or {}
-                    positions += [
-                        (id, behind.get(name, offset.seq))
-                        for id, name in info.queues.items()
-                        if offset.covers(name)
-                    ]
-        return tuple(positions)
+        offsets = [each.get("endOffset") for each in progress["sources"]]
+        offsets = [each for each in offsets if isinstance(each, dict) and "feed" not in each]
+        if not any("db" in each for each in offsets):
+            return ()
+        info = self._backend.admin.feed_survey("messages")
+        database = sha256(info.key).hexdigest()[:16]
+        return tuple(
+            (id, offset.get("behind", {}).get(name, offset["seq"]))
+            for offset in offsets
+            for id, name in info.queues.items()
+            if offset.get("db") == database
+            and (name in offset.get("queues", ()) or re.fullmatch(offset.get("pattern", ""), name))
+        )
 
 
 def _last_progress(query: Any) -> Any:  # noqa: ANN401

@@ -71,7 +71,7 @@ def stream_consumer(
         inspect.signature(function).bind(None)
     except TypeError:
         raise InvalidOption(
-            f"a stream must be a function that takes the session, got {describe_handler(function)}",
+            f"a stream must be a function of the session, got {describe_handler(function)}",
             hint="write `def totals(spark)`, and return the query that it starts",
             argument="function",
         ) from None
