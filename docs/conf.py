@@ -26,7 +26,7 @@ NAVIGATION = {
         dashboard operations monitoring logging import-export backup-and-recovery upgrading
     """,
     "Network": "http-api listeners protocols/* ../transports/README",
-    "Spark": "spark spark-jobs spark-pipelines",
+    "Spark": "spark spark-jobs streams spark-pipelines",
     "Reference": "reference/api reference/cli reference/*",
     "Project": "../CHANGELOG ../SECURITY ../CONTRIBUTING",
     "Internals": "internals/architecture internals/*",

@@ -1,7 +1,6 @@
 """Run jobs and workflows through an outage, archive their history as Parquet, and write a report.
 
-`python3 tools/dev.py demo --spark` installs Spark and runs this program. Each run writes to a new
-temporary directory.
+Each run writes to a new temporary directory.
 """
 
 import logging

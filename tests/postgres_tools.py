@@ -51,6 +51,7 @@ def application(url, host, monkeypatch):
         dead = [orders.put(f"bad {number}").id for number in range(3)]
         for _ in dead:
             orders.get(timeout=60).reject("card declined")
+        broker.backend.admin.stream_declare("totals")
         ids = SimpleNamespace(
             done=done.id,
             failed=failed.id,

@@ -20,6 +20,7 @@ class Query:
     """Has the members of a `StreamingQuery` that the supervision uses."""
 
     def __init__(self):
+        self.runId = id(self)
         self.recentProgress, self.lastProgress = [], None
         self.status = {"isDataAvailable": False}
         self._ended, self._error = threading.Event(), None
@@ -49,8 +50,16 @@ class Query:
         self.lastProgress = progress
 
 
+class _Session(list):
+    """The queries that a run has started."""
+
+    @property
+    def streams(self):
+        return SimpleNamespace(active=self)
+
+
 class _Harness:
-    """Replaces `SparkHarness`. A session is the list of the queries that a run has started."""
+    """Replaces `SparkHarness`."""
 
     cancel_grace_s = 5.0
 
@@ -74,7 +83,7 @@ class _Harness:
         return None
 
     def call(self, _runner, invocation, handler):
-        session = self._session = []
+        session = self._session = _Session()
         invocation.on_cancel = lambda: [query.stop() for query in session]
         try:
             handler()

@@ -71,7 +71,7 @@ COMMANDS = {
     "env": Command("only prepare the environment; --extra NAME adds an extra to it"),
     "shell-env": Command('print what `eval "$(...)"` needs to enter the environment'),
 }
-SPARK_DEMO = Command("demo --spark", (), ("examples/spark_report.py",), ("spark",))
+SPARK_DEMO = Command("demo --spark", (), ("examples/spark_stream.py",), ("spark",))
 #: Extras that a command needs only if it is given a certain argument.
 EXTRA_FOR = {("demo", "--web"): "web", ("bench", "spark"): "spark"}
 

@@ -40,12 +40,14 @@ def request_run(engine: Core, name: str) -> StreamRecord:
     """Implement `Admin.stream_request_run`."""
     if (record := engine.reader.read(get_record, name)) is None:  # the database was replaced
         _save(engine, name, record := StreamRecord(name))
+    if not record.is_due(engine.now_ms()):
+        return record
     ensure_exact_counts(engine)
     queue = get_queue(engine, STREAM_QUEUE_PREFIX + name)
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         has_run = any(group.waiting or group.leases for group in queue.groups)
-    if record.is_due(engine.now_ms()) and not has_run:
+    if not has_run:
         # A stream frees disk space, so it must also start while producers are refused.
         token = HANDLER_OF.set((queue.name, JOB_GROUP))
         try:

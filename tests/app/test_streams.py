@@ -186,11 +186,14 @@ def test_status_and_metrics_have_the_last_batch_the_rate_and_the_lag(streams, pa
     with broker:
         assert wait_for(broker, state="running").lag_s is None
         database = sha256(broker.backend.admin.feed_survey("messages").key).hexdigest()[:16]
-        offset = {"db": database, "queues": ["clicks"], "seq": clicks.put("read").seq}
+        offset = {"v": 1, "db": database, "queues": ["clicks"], "seq": clicks.put("read").seq}
+        for number, unknown in enumerate([offset | {"feed": "dead"}, offset | {"db": "other"}, 7]):
+            streams.active[0].complete_batch(number, 0, unknown)
+            assert wait_for(broker, last_batch=number).lag_s is None
         clock.advance(2)
-        streams.active[0].complete_batch(0, 10, offset)
-        streams.active[0].complete_batch(1, 30, offset)
-        status = wait_for(broker, last_batch=1, last_batch_rows=30, rows_per_second=20, lag_s=0)
+        streams.active[0].complete_batch(3, 10, offset)
+        streams.active[0].complete_batch(4, 30, offset)
+        status = wait_for(broker, last_batch=4, last_batch_rows=30, rows_per_second=20, lag_s=0)
         assert status.last_batch_at == datetime(2027, 1, 2, 3, 4, 6, tzinfo=UTC)
         broker.streams.pause("totals")
         wait_for(broker, state="paused", rows_per_second=0)
@@ -203,7 +206,7 @@ def test_status_and_metrics_have_the_last_batch_the_rate_and_the_lag(streams, pa
     registry.register(Collector(Broker(path)))  # without a host
     value = registry.get_sample_value
     assert value("embedq_stream_state", labels | {"state": "paused"}) == 1
-    assert value("embedq_stream_last_batch", labels) == 1
+    assert value("embedq_stream_last_batch", labels) == 4
     assert value("embedq_stream_starts_total", labels) == 1
 
 

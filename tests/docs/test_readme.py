@@ -4,6 +4,7 @@ import signal
 import socket
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
@@ -18,9 +19,9 @@ README = (ROOT / "README.md").read_text("utf-8")
 OUTPUT = "".join(block.text for block in blocks(README) if block.info == "output")
 
 
-def publish_with_python(port):
+def publish_with_python(port, queue=b"readings", body=b"19.25"):
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client:
-        client.sendall(encode(Publish(b"readings", b"19.25")))
+        client.sendall(encode(Publish(queue, body)))
 
 
 def publish_with_the_php_command(port):
@@ -30,8 +31,8 @@ def publish_with_the_php_command(port):
     run(["sh", "-c", command.replace(":9100", f":{port}")], check=True)
 
 
-def run_with_listener(source, folder, publish):
-    """Run the examples, publish a reading and stop them. Return the lines that they printed."""
+def run_with_listener(source, folder, publish, expected="19.25 degrees"):
+    """Run the examples, publish a message and stop them. Return the lines that they printed."""
     require("a POSIX shell")  # Windows cannot send SIGTERM.
     # The test uses a free port, and prints it once the listener is bound.
     hook = "broker.on('listening', lambda notice: print(notice.fields['listener']))\n"
@@ -43,7 +44,7 @@ def run_with_listener(source, folder, publish):
         try:
             *printed, listener = lines_until(application, "phpmq://", seconds=240)
             publish(int(listener.rpartition(":")[2]))
-            printed += lines_until(application, "19.25 degrees")
+            printed += lines_until(application, expected, seconds=240)
             application.send_signal(signal.SIGTERM)
             assert application.wait(TIMEOUT_S) == 0
         finally:
@@ -75,6 +76,10 @@ def test_the_consumer_receives_a_message_from_the_listener(tmp_path, publish):
 @pytest.mark.spark
 def test_all_examples_run_to_their_end(tmp_path):
     source = "\n".join(block.text for block in blocks(README) if block.info.startswith("python"))
-    later = ["500 even numbers", "Press Ctrl-C to stop", "19.25 degrees"]
-    assert run_with_listener(source, tmp_path, publish_with_python) == OUTPUT.splitlines() + later
-    assert all(line in README for line in later)
+    sale, later = (
+        '{"shop": "north", "cents": 250}',
+        ["Press Ctrl-C to stop", "saved {'north': 250}"],
+    )
+    publish = partial(publish_with_python, queue=b"sales", body=sale.encode())
+    assert run_with_listener(source, tmp_path, publish, later[-1]) == OUTPUT.splitlines() + later
+    assert all(line in README for line in [sale, *later])

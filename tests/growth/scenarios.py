@@ -418,6 +418,15 @@ def jobs(d):
 
 
 @scenario
+def streams(d):
+    admin = d.engine.admin
+    yield
+    admin.stream_declare("totals")
+    admin.stream_list()
+    admin.stream_control("totals", "remove")
+
+
+@scenario
 def failures(d):
     handle = d.app.failing.using(unique_key="failing").enqueue()
     d.run()

@@ -23,6 +23,7 @@ from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines
 from embedq.storage.read.jobs import JobProgress
 from embedq.storage.read.journal import Cause, StepError, StoredCode
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
+from embedq.storage.read.streams import StreamRecord
 from embedq.storage.staged import Part
 from tests.ipc.hosts import Hosts
 from tests.ipc.resending import CALL, CHUNK, Resender, definition
@@ -40,6 +41,7 @@ READS = {
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
     "batch_origin", "job_default_queues", "listener_totals", "put_blockers", "rate_delays",
+    "stream_list",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -142,6 +144,13 @@ def awaited_successor(r):
     return [*r.running_job(**options), r.put(queue="jobs", **options)]
 
 
+def stream(r):
+    r.admin.declare("@stream:s", {})
+    r.admin.group("@stream:s", "default")
+    r.admin.stream_declare("s")
+    return "s"
+
+
 def offset_group(r):
     r.admin.feed_register("orders", "spark")
     return "orders", "spark"
@@ -185,6 +194,11 @@ RECORDED = {
         lambda r, _: r.admin.set_queue_defaults({"max_crashes": 8}),
     ),
     "stage_abort": (lambda r: staged(r) or ["sink"], lambda r, _: staged(r)),
+    "stream_control": (
+        lambda r: [stream(r), "pause"],
+        lambda r, _: r.admin.stream_control("s", "resume"),
+    ),
+    "stream_declare": (lambda _: ["s"], lambda r, _: r.admin.stream_control("s", "remove")),
 }
 #: These declare what a running process needs, or report its state. The last call prevails.
 DECLARATIONS = {
@@ -226,6 +240,7 @@ KEYED = {
     "schedule_tick": lambda r: [declared(r), 2, None, False],
     "stage_publish": lambda r: staged(r) or [*BATCH, "error", "query", "origin"],
     "stage_put": lambda _: ["orders", "sink", "task", 0, CHUNK],
+    "stream_request_run": lambda r: [stream(r)],
 }
 #: Only the holder of a lease can make these, so no other process changes the same rows.
 FENCED = {
@@ -248,6 +263,7 @@ FENCED = {
     "job_suspend": lambda r: [*r.running_job(), GATHER, CHILD],
     "job_report_wait": awaited_successor,
     "settle_successors": claimed_successor,
+    "stream_report": lambda r: [*r.running_job(), StreamRecord("s", phase="running")],
 }
 REPEATABLE = DECLARATIONS | KEYED | FENCED
 

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.docs import transcript
-from tests.docs.markdown import ROOT, readme_example
+from tests.docs.markdown import ROOT
 from tests.spark import attached
 
 FOLDER = ROOT / "examples"
-#: These two use the most features.
-FIRST = ("spark_pipeline", "spark_report")
+#: These use the most features.
+FIRST = ("spark_stream", "spark_pipeline", "spark_report")
 EXAMPLES = list(dict.fromkeys([*FIRST, *sorted(path.stem for path in FOLDER.glob("spark_*.txt"))]))
 
 
@@ -51,14 +51,6 @@ def test_example_output(name, spark, tmp_path, monkeypatch, capsys):
     assert transcript.fits(step.output, printed), printed
     if name == "spark_report":
         check_demo_report(Path(printed.splitlines()[-1].removeprefix("open ")))
-
-
-def test_readme_example(spark, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    path = tmp_path / "app.py"
-    path.write_text(readme_example("embedq.spark"), "utf-8")
-    run(path)
-    assert capsys.readouterr().out.endswith("500 even numbers\n")
 
 
 def check_demo_report(page: Path) -> None:

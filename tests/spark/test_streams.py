@@ -27,7 +27,7 @@ TIMEOUT_S = 400
 
 
 def ids(queue):
-    return sorted(message.body["id"] for message in queue.peek(10_000))
+    return sorted(json.loads(message.body)["id"] for message in queue.peek(10_000))
 
 
 def rate_query(spark, checkpoint):
@@ -108,7 +108,7 @@ def test_a_bad_message_fails_the_stream_with_its_root_cause(spark, broker, tmp_p
     assert status.rows_per_second > 0
     clicks.put_many([{"id": "two"}, {"id": 3}])
     status = wait_for(broker, timeout=TIMEOUT_S, state="failed", starts=2)
-    assert "InvalidPayload: the body of the message with seq" in status.last_error
+    assert status.last_error.startswith("[USER_RAISED_EXCEPTION] InvalidPayload: the body of the")
     assert status.lag_s > 0
     options["malformed"] = "invalid"
     broker.streams.restart("totals")
@@ -159,6 +159,35 @@ def test_streams_end_fail_and_pause(request, api_name, spark, broker, tmp_path, 
     wait_for(broker, "endless", TIMEOUT_S, state="running")
     assert broker.stop(grace="1h").is_clean
     assert (active.isEmpty(), len({each.id for each in queries})) == (True, 1)
+
+
+def test_mistakes_in_a_stream_are_named(spark, broker, tmp_path):
+    def factory():
+        return spark
+
+    def rows(session):
+        return session.readStream.format("rate").load().writeStream
+
+    @broker.stream(spark=factory)
+    def two_queries(session):
+        return [rate_query(session, tmp_path / name) for name in "ab"][-1]
+
+    @broker.stream(spark=factory)
+    def no_checkpoint(session):
+        return rows(session).format("noop").start()
+
+    @broker.stream(spark=factory, retry=RetryPolicy(max_attempts=1))
+    def failing_batch(session):
+        writer = rows(session).option("checkpointLocation", str(tmp_path / "c"))
+        return writer.foreachBatch(lambda *_: 1 / 0).start()
+
+    for name, cause in {
+        "two_queries": "declare a stream for each query",
+        "no_checkpoint": 'add .option("checkpointLocation"',
+        "failing_batch": "ZeroDivisionError: division by zero",
+    }.items():
+        assert cause in wait_for(broker, name, TIMEOUT_S, state="failed", starts=1).last_error
+    assert spark._jsparkSession.sharedState().activeStreamingQueries().isEmpty()
 
 
 def test_the_jvm_stops_the_query_of_a_stalled_run_before_a_successor_starts(

@@ -90,6 +90,7 @@ def visit_pages(client, ids):
     assert "render" in client.page("/job", id=ids.done)
     assert "unknown recipient" in client.page("/search", q=ids.failed)
     assert "nightly" in client.page("/schedules")
+    assert "totals" in client.page("/streams")
     client.page("/workers")
     return links(group, "/dead/letter")
 
@@ -104,6 +105,7 @@ def perform_actions(client, ids, letters):
         ("/queue/resume", {"queue": "orders"}),
         ("/schedule/pause", {"name": "nightly"}),
         ("/schedule/resume", {"name": "nightly"}),
+        *((f"/stream/{action}", {"name": "totals"}) for action in ("pause", "resume", "restart")),
     ):
         assert client.post(path, **fields).status_code == 200
     confirm("/message/cancel", queue="orders", id=ids.waiting)

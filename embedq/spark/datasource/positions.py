@@ -34,6 +34,7 @@ class _StoredOffset(msgspec.Struct):
     queues: tuple[str, ...] | None = None
     pattern: str | None = None
     behind: dict[str, _Position] | None = None
+    feed: str | None = None
 
 
 class Offset(NamedTuple):
@@ -52,6 +53,7 @@ class Offset(NamedTuple):
             Releases up to 0.10.0 wrote neither this nor `queues`.
         behind: By name, the position of each added queue that has not reached `seq` yet, and of
             each queue that has left the subscription.
+        feed: The option `include`, unless the positions are those of messages.
     """
 
     seq: int
@@ -62,6 +64,7 @@ class Offset(NamedTuple):
     queues: tuple[str, ...] | None = None
     pattern: str | None = None
     behind: Mapping[str, int] | None = None
+    feed: str | None = None
 
     @property
     def has_subscription(self) -> bool:
@@ -96,6 +99,7 @@ class Offset(NamedTuple):
             queues=stored.queues,
             pattern=stored.pattern,
             behind=stored.behind or None,
+            feed=stored.feed,
         )
 
     def to_json(self) -> OffsetJson:

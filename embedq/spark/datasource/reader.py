@@ -132,7 +132,9 @@ class Subscription:
     def _with_subscription(self, offset: Offset) -> Offset:
         options = self._options
         return offset._replace(
-            queues=tuple(sorted(options.names)) or None, pattern=options.pattern
+            queues=tuple(sorted(options.names)) or None,
+            pattern=options.pattern,
+            feed=None if options.feed == "messages" else options.feed,
         )
 
     def starting_offset(self) -> Offset:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections import deque
 from contextlib import suppress
 from datetime import datetime
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError
+from embedq.spark.datasource.positions import Offset
 from embedq.storage.read.streams import BatchRecord
 
 if TYPE_CHECKING:
@@ -66,18 +66,17 @@ class ProgressReader:
 
     def _positions(self, progress: Any) -> tuple[tuple[int, int], ...]:  # noqa: ANN401
         """Return the id and position of each queue of this database that a source reads."""
-        offsets = [each.get("endOffset") for each in progress["sources"]]
-        offsets = [each for each in offsets if isinstance(each, dict) and "feed" not in each]
-        if not any("db" in each for each in offsets):
+        ends = [each.get("endOffset") for each in progress["sources"]]
+        offsets = [Offset.parse(each) for each in ends if isinstance(each, dict) and "db" in each]
+        if not offsets:
             return ()
         info = self._backend.admin.feed_survey("messages")
-        database = sha256(info.key).hexdigest()[:16]
+        database = sha256(info.key).hexdigest()[:16]  # as in `Subscription`
         return tuple(
-            (id, offset.get("behind", {}).get(name, offset["seq"]))
+            (id, (offset.behind or {}).get(name, offset.seq))
             for offset in offsets
             for id, name in info.queues.items()
-            if offset.get("db") == database
-            and (name in offset.get("queues", ()) or re.fullmatch(offset.get("pattern", ""), name))
+            if offset.feed is None and offset.database == database and offset.covers(name)
         )
 
 

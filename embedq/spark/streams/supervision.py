@@ -6,6 +6,7 @@ import inspect
 import logging
 import os
 import random
+import re
 import socket
 import threading
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import ACK
 from embedq.broker.redaction import redact_error
+from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, SparkFailed, StaleLease, invalid_value
 from embedq.jobs.attempt import call_store, write_leased
 from embedq.message import ErrorInfo
@@ -47,11 +49,20 @@ _log = logging.getLogger("embedq.spark")
 
 _DEFAULT_RETRY: Final = RetryPolicy(max_attempts=10, cap="1m", jitter="equal")
 #: How often each process asks the host whether the stream should run.
-_POLL_S: Final = 0.25
+_POLL_S: Final = 0.5
 #: How often a run reads the progress of its query, and reports it even if it is unchanged.
 _PROGRESS_S: Final = 1
 _HEARTBEAT_S: Final = 3.0
 _MAX_ERROR_CHARS: Final = 1000
+#: What Spark adds to the cause of a failed query: its ids before it, and its plan after it.
+_QUERY_DETAILS: Final = re.compile(
+    r"\[STREAM_FAILED\] Query .*?\] terminated with exception: | SQLSTATE: XXKST"
+    r"|\n=== Streaming Query ===(?s:.*?)(?=\nJVM stacktrace:|\nCaused by: |\Z)"
+)
+#: The folders that Spark creates for a query that has no checkpoint location, or no name in it.
+_RANDOM_CHECKPOINT: Final = re.compile(
+    r"/(temporary-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/?$"
+)
 _RNG: Final = random.SystemRandom()
 
 
@@ -80,6 +91,7 @@ def stream_consumer(
     ) is None:
         raise invalid_value("spark", factory, "a function that returns a session")
     harness = StreamHarness(name, function, retry or _DEFAULT_RETRY, spark)
+    harness.is_isolated = mode != "shared"
 
     def run_stream(_body: bytes, _delivery: Delivery[bytes], spark: Any) -> None:  # noqa: ANN401
         harness.run_query(spark)
@@ -93,6 +105,9 @@ def stream_consumer(
 
 class StreamHarness:
     """The `Harness` of a stream. It adds the stream's record to the calls of a `SparkHarness`."""
+
+    #: Whether a run's session has only the queries of that run.
+    is_isolated = True
 
     def __init__(
         self, name: str, function: Callable[..., Any], retry: RetryPolicy, spark: SparkHarness
@@ -239,7 +254,8 @@ class StreamRun:
         try:
             guard.acquire()
             self._report(lock=guard.lock)
-            query = _checked_query(self._harness.function(session))
+            started = self._harness.function(session)
+            query = _checked_query(started, session if self._harness.is_isolated else None)
             guard.watch(query)
             self._follow(query, guard)
         except BaseException as error:
@@ -252,7 +268,7 @@ class StreamRun:
             raise  # so that the harness stops whatever the function has started
 
     def _follow(self, query: StreamingQuery, guard: QueryGuard) -> None:
-        monotonic, progress = self._backend.monotonic, ProgressReader(query, self._backend)
+        monotonic, progress = SystemClock.monotonic, ProgressReader(query, self._backend)
         confirmed, has_ended = float("-inf"), False
         while True:
             now = monotonic()
@@ -279,8 +295,9 @@ class StreamRun:
         backend, policy, failures = self._backend, self._harness.retry, self._record.failures + 1
         described = describe_error(error, backend.limits, backend.redact)
         info = cast("ErrorInfo", redact_error(described, backend.redact))
-        cause = f"{info.type.rpartition('.')[2]}: {headline(info.type, info.message)}"
-        cause = cause[:_MAX_ERROR_CHARS]
+        message, kind = _QUERY_DETAILS.sub("", info.message), info.type.rpartition(".")[2]
+        prefix = "" if kind == "StreamingQueryException" else f"{kind}: "
+        cause = f"{prefix}{headline(info.type, message)}"[:_MAX_ERROR_CHARS]
         limit = explicit_limit(policy)
         limit = _DEFAULT_RETRY.stored_max_attempts if limit is None else limit
         is_final = is_final and not matches_retry_on(policy, error)
@@ -293,7 +310,7 @@ class StreamRun:
             self._outcome |= {"phase": "retrying", "retry_at": backend.now_ms() + int(delay * 1e3)}
             level, effect = logging.WARNING, f"it starts again in {delay:.1f} s"
         is_repeated = level == logging.WARNING and failures > 1
-        details = "" if is_repeated else f"\n{info.traceback}\n{info.message}"
+        details = "" if is_repeated else f"\n{info.traceback}{kind}: {message}"
         text = escape_controls(f"{cause}; {effect}{details}", keep="\n\t")
         _log.log(level, "stream %r has failed: %s", self._harness.name, text)
 
@@ -309,8 +326,22 @@ class StreamRun:
         write_leased(self._delivery, self._backend.admin.stream_report, self._record)
 
 
-def _checked_query(result: object) -> StreamingQuery:
-    if not hasattr(result, "awaitTermination"):
+def _checked_query(query: Any, own_session: SparkSession | None) -> StreamingQuery:  # noqa: ANN401
+    """Return the result of a stream's function if a restart would continue it correctly."""
+    if not hasattr(query, "awaitTermination"):
         hint = "return the result of write_stream() or start(), without waiting for its end"
-        raise invalid_value("the result of a stream", result, "a StreamingQuery", hint)
-    return cast("StreamingQuery", result)
+        raise invalid_value("the result of a stream", query, "a StreamingQuery", hint)
+    if own_session is not None and any(x.runId != query.runId for x in own_session.streams.active):
+        raise InvalidOption(
+            "a stream must start one query, but it has started several",
+            hint="declare a stream for each query",
+        )
+    if hasattr(query, "_jsq"):  # Spark Connect does not reveal the location
+        root = query._jsq.streamingQuery().resolvedCheckpointRoot()  # noqa: SLF001
+        if _RANDOM_CHECKPOINT.search(root):
+            raise InvalidOption(
+                "the query of a stream needs a checkpoint that a restart can find, but its "
+                f"folder has a random name: {root}",
+                hint='add .option("checkpointLocation", PATH) with a fixed path',
+            )
+    return cast("StreamingQuery", query)
