@@ -41,10 +41,9 @@ class Query:
     def complete_batch(self, number, rows, offset=None):
         progress = {
             "batchId": number,
-            "numInputRows": rows,
             "timestamp": "2027-01-02T03:04:05.000Z",
             "durationMs": {"addBatch": 900, "triggerExecution": 1000},
-            "sources": [{"endOffset": offset}],
+            "sources": [{"endOffset": offset, "numInputRows": rows}],
         }
         self.recentProgress.append(progress)
         self.lastProgress = progress

@@ -13,7 +13,7 @@ def streams(monkeypatch):
 
 def findings(embedq):
     found = embedq.json("doctor")["findings"]
-    return [(each["severity"], each["message"]) for each in found if "stream" in each["message"]]
+    return [(each["severity"], each["what"]) for each in found if "stream" in each["what"]]
 
 
 def test_list_pause_resume_restart_and_remove(embedq, streams):

@@ -76,10 +76,8 @@ def test_the_consumer_receives_a_message_from_the_listener(tmp_path, publish):
 @pytest.mark.spark
 def test_all_examples_run_to_their_end(tmp_path):
     source = "\n".join(block.text for block in blocks(README) if block.info.startswith("python"))
-    sale, later = (
-        '{"shop": "north", "cents": 250}',
-        ["Press Ctrl-C to stop", "saved {'north': 250}"],
-    )
+    sale = '{"shop": "north", "cents": 250}'
+    later = ["Press Ctrl-C to stop", "saved {'north': 250}"]
     publish = partial(publish_with_python, queue=b"sales", body=sale.encode())
     assert run_with_listener(source, tmp_path, publish, later[-1]) == OUTPUT.splitlines() + later
     assert all(line in README for line in [sale, *later])

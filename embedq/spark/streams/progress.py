@@ -38,8 +38,8 @@ class ProgressReader:
         if latest != self._latest:
             self._latest = latest
             for progress in self._new_batches(latest):
-                self._recent.append((now, progress["numInputRows"]))
-                changes["batch"] = _batch(progress)
+                changes["batch"] = batch = _batch(progress)
+                self._recent.append((now, batch.rows))
             # A trigger that fails reports no progress.
             changes["failures"] = 0
             with suppress(EmbedqError):  # the host is unavailable, or its database is in memory
@@ -95,10 +95,16 @@ def _recent_progress(query: Any) -> list[Any]:  # noqa: ANN401
 
 
 def _from_connect(progress: Any) -> Any:  # noqa: ANN401
-    return json.loads(progress.json) if hasattr(progress, "json") else progress
+    """Convert to the JSON form of classic Spark, in which offsets are not strings."""
+    found = json.loads(progress.json) if hasattr(progress, "json") else progress
+    for source in found["sources"] if found else ():
+        with suppress(TypeError, ValueError):
+            source["endOffset"] = json.loads(source.get("endOffset"))
+    return found
 
 
 def _batch(progress: Any) -> BatchRecord:  # noqa: ANN401
     started = round(datetime.fromisoformat(progress["timestamp"]).timestamp() * 1000)
     finished = started + progress["durationMs"].get("triggerExecution", 0)
-    return BatchRecord(progress["batchId"], finished, progress["numInputRows"])
+    rows = sum(each["numInputRows"] for each in progress["sources"])
+    return BatchRecord(progress["batchId"], finished, rows)
