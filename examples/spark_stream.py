@@ -70,7 +70,7 @@ def totals(spark: SparkSession) -> StreamingQuery:
 
 def publish(bodies: list[str]) -> None:
     """Send messages from another process."""
-    command = [sys.executable, "-c", CLIENT, str(listener.port)]
+    command = [sys.executable, "-c", CLIENT, str(listener.address[1])]
     subprocess.run(command, input="\n".join(bodies), text=True, check=True)  # noqa: S603
 
 
