@@ -190,6 +190,27 @@ def test_mistakes_in_a_stream_are_named(spark, broker, tmp_path):
     assert spark._jsparkSession.sharedState().activeStreamingQueries().isEmpty()
 
 
+def test_a_pause_lets_a_slow_overwrite_finish(spark, broker, tmp_path, monkeypatch):
+    monkeypatch.setattr(supervision, "_HEARTBEAT_S", 0)
+    monkeypatch.setattr(guard, "CONFIRMATION_S", 4)
+    table = tmp_path / "table"
+
+    def overwrite(batch, _number):
+        rows = batch.sparkSession.range(3, numPartitions=1)
+        slow = rows.selectExpr("id", "reflect('java.lang.Thread', 'sleep', 2500L) AS slept")
+        slow.write.mode("overwrite").parquet(str(table))
+
+    @broker.stream(spark=lambda: spark)
+    def totals(session):
+        writer = session.readStream.format("rate").load().writeStream.foreachBatch(overwrite)
+        return writer.option("checkpointLocation", str(tmp_path / "checkpoint")).start()
+
+    wait_until((table / "_temporary").exists, TIMEOUT_S)
+    broker.streams.pause("totals")
+    wait_for(broker, timeout=TIMEOUT_S, state="paused")
+    assert spark.read.parquet(str(table)).count() == 3
+
+
 def test_the_jvm_stops_the_query_of_a_stalled_run_before_a_successor_starts(
     spark, broker, tmp_path, monkeypatch
 ):

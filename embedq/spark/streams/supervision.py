@@ -54,6 +54,7 @@ _POLL_S: Final = 0.5
 _PROGRESS_S: Final = 1
 _HEARTBEAT_S: Final = 3.0
 _MAX_ERROR_CHARS: Final = 1000
+_SESSION_LOST: Final = "the JVM has exited, or the session was stopped"
 #: What Spark adds to the cause of a failed query: its ids before it, and its plan after it.
 _QUERY_DETAILS: Final = re.compile(
     r"\[STREAM_FAILED\] Query .*?\] terminated with exception: | SQLSTATE: XXKST"
@@ -192,7 +193,9 @@ class StreamRun:
 
     def __init__(self, harness: StreamHarness, runner: Runner, invocation: Invocation) -> None:
         self._harness, self._runner, self._invocation = harness, runner, invocation
-        self._backend, self._delivery = runner.backend, invocation.deliveries[0]
+        self._backend, self._cancelled = runner.backend, invocation.deliveries[0].cancelled
+        # The harness refuses writes through the handler's own delivery once it is cancelled.
+        self._delivery: Delivery[bytes] = Delivery(runner.backend, invocation.leases[0])
         self._record = StreamRecord(harness.name)
         self._stopped = threading.Event()
         self._guard: QueryGuard | None = None
@@ -225,7 +228,6 @@ class StreamRun:
                 self._forget_lock()
             self._call(handler)
         finally:
-            self._delivery.supervisor = None  # it refuses the reports of a cancelled call
             is_released = self._guard is not None and self._guard.release()
             outcome = self._outcome or {"phase": "waiting"}
             (self._forget_lock if is_released else self._report)(**outcome)
@@ -258,16 +260,22 @@ class StreamRun:
             query = _checked_query(started, session if self._harness.is_isolated else None)
             guard.watch(query)
             self._follow(query, guard)
+            if self._cancelled.requested is None:
+                query.awaitTermination()  # raises its error
+                if not is_alive(session):
+                    raise SparkFailed(_SESSION_LOST)  # noqa: TRY301
+                self._outcome = {"phase": "finished", "failures": 0}
         except BaseException as error:
-            if self._delivery.cancelled.requested is None and self._delivery.lease.is_held:
+            if self._cancelled.requested is None and self._delivery.lease.is_held:
                 if is_alive(session):
                     is_invalid = isinstance(error, InvalidOption) or is_permanent(error)
                     self._fail(error, is_final=is_invalid and query is None)
                 else:
-                    self._fail(SparkFailed("the JVM has exited, or the session was stopped"))
+                    self._fail(SparkFailed(_SESSION_LOST))
             raise  # so that the harness stops whatever the function has started
 
     def _follow(self, query: StreamingQuery, guard: QueryGuard) -> None:
+        """Report the progress and renew the guard, until the query ends or may be stopped."""
         monotonic, progress = SystemClock.monotonic, ProgressReader(query, self._backend)
         confirmed, has_ended = float("-inf"), False
         while True:
@@ -281,14 +289,16 @@ class StreamRun:
                         "the query was stopped, because its process could not confirm its lease "
                         "in time; the process was suspended or overloaded, or had no host"
                     )
-            if has_ended:
-                break
+            if has_ended or self._must_stop():
+                return
             with suppress(Exception):  # the progress before a failure counts
                 query.awaitTermination(_PROGRESS_S)
             has_ended = not query.isActive
-        query.awaitTermination()  # raises the error
-        if self._delivery.cancelled.requested is None:
-            self._outcome = {"phase": "finished", "failures": 0}
+
+    def _must_stop(self) -> bool:
+        """Return whether the run is cancelled, and has no write that the guard would interrupt."""
+        is_writing = self._invocation.is_writing
+        return self._cancelled.requested is not None and not (is_writing and is_writing())
 
     def _fail(self, error: BaseException, *, is_final: bool = False) -> None:
         """Log a failure, and decide whether the stream starts again."""
