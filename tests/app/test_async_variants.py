@@ -20,6 +20,7 @@ REASONS = {
         Broker.override Broker.on Queue.consumer Queue.watch_folder
         Broker.on_worker_start Broker.on_worker_stop Broker.around_handler
         Broker.job Broker.schedule Broker.outbox Broker.on_failure Broker.propagate
+        Broker.stream
         """.split(),
         "a declaration, normally made at import time",
     ),

@@ -42,7 +42,8 @@ _run_options = combine(
     click.option(
         "--queues",
         metavar="NAMES",
-        help="Run only the consumers of these queues, such as orders,mail.",
+        help="Run only the consumers of these queues, such as orders,mail. The queue of a "
+        "supervised stream is @stream:NAME.",
     ),
     click.option(
         "--processes",
@@ -68,7 +69,7 @@ _run_options = combine(
 @_run_options
 @with_global_options
 def run(common: GlobalOptions, /, application: str, **options: Any) -> None:  # noqa: ANN401
-    """Run an application's jobs, schedules and consumers until Ctrl-C or SIGTERM.
+    """Run an application's jobs, schedules, consumers and streams until Ctrl-C or SIGTERM.
 
     MODULE is imported with the working directory first on the import path. BROKER is the name of
     its Broker, and is optional if there is only one. It can also be a Flask application, or a
@@ -77,7 +78,8 @@ def run(common: GlobalOptions, /, application: str, **options: Any) -> None:  # 
     handlers may finish within the grace period; a second signal stops them immediately.
 
     --burst waits for ready, running and retrying messages, including those that handlers put. It
-    does not wait for delayed messages or paused queues.
+    does not wait for delayed messages or paused queues. It waits for each supervised stream until
+    that has ended or finds no new data.
     """
     _run(common, _load(application), **options)
 

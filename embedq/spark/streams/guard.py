@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from embedq.platform.locks import try_lock
+from embedq.platform.retry import remove_file
 from embedq.spark.sessions import is_connect
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ def delete_lock(lock: str | None) -> None:
     """Delete the lock file of a run that the stream's record no longer refers to."""
     if lock is not None:
         with suppress(OSError):
-            _lock_path(lock).unlink()
+            remove_file(_lock_path(lock))
 
 
 class QueryGuard:
