@@ -22,10 +22,19 @@ StreamState = Literal[
 class StreamStatus(Serializable, msgspec.Struct, frozen=True):
     """A snapshot of a supervised stream. All datetimes are in UTC.
 
+    A stream has one of these states:
+
+    - "waiting": no process runs it.
+    - "starting": a process waits for Spark or for the previous run, or calls the function.
+    - "running": the query is active.
+    - "retrying": the query, the session factory or the JVM has failed, and the backoff runs.
+    - "failed": the query is invalid, or the retry policy allows no further attempt.
+    - "finished": the query has ended normally.
+    - "stopping" and "paused": it was paused, and its query is still active or has stopped.
+
     Attributes:
         name: The stream's name.
-        state: "waiting" (for a process), "starting", "running", "retrying", "stopping", "paused",
-            "failed" or "finished".
+        state: Its state.
         worker: The process that runs it, as "PID@HOSTNAME", or None.
         starts: How often it has been started.
         failures: The number of failures since its latest progress.
