@@ -10,6 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from embedq.errors import EmbedqError
+from embedq.names import is_stream_queue
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
@@ -35,6 +36,7 @@ class Declarations:
 
     def _store_queues(self, context: Context) -> None:
         declared = self._broker.holder.declarations
+        self._seen.update(filter(is_stream_queue, list(declared)))  # statistics omit them
         if declared.keys() <= self._seen:
             return
         snapshot = context.snapshot
