@@ -2,11 +2,13 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from uuid import UUID
 
 import pytest
 
 from embedq import Broker, InvalidOption
-from embedq.spark import run_query
+from embedq.spark import register, run_query, write
+from embedq.spark.dependencies import spark_version
 from tests.spark import direct
 
 pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
@@ -48,13 +50,24 @@ def test_write_that_loses_a_race_is_refused(broker, monkeypatch):
         commit()
 
 
-@pytest.mark.parametrize("style", ["typed", "raw", "thread", "connect"])
+@pytest.mark.parametrize(
+    ("place", "styles"),
+    [
+        ("thread", ("typed", "raw")),
+        ("connect", ("raw", "typed")),
+        ("job group", ("raw", "raw")),
+        ("query", ("typed", "typed")),
+    ],
+    ids=["thread", "connect", "job-group", "query"],
+)
 def test_foreach_batch_refuses_a_second_write_and_skips_a_retry(
-    request, spark, broker, tmp_path, style
+    request, spark, broker, tmp_path, place, styles
 ):
-    if style == "connect":
+    if place == "connect":
         from pyspark.sql.connect.session import SparkSession
 
+        # Earlier servers run the function's commands in the client's session, not the stream's.
+        styles = styles if spark_version() >= (4, 3) else ("typed", "typed")
         spark = SparkSession(request.getfixturevalue("connect_url"))
         request.addfinalizer(spark.client.close)
     out = broker.queue("out")
@@ -63,23 +76,24 @@ def test_foreach_batch_refuses_a_second_write_and_skips_a_retry(
     (tmp_path / "in" / "0.txt").write_text("a\nb\n")
 
     def run(*values):
-        def write_one(rows, batch):
-            from embedq.spark import write
-
+        def write_one(rows, batch, style):
             if style == "raw":
+                register(rows.sparkSession)
                 writer = rows.selectExpr("to_json(struct(*)) AS body").write.format("embedq")
                 writer.mode("append").options(**options, batchId=batch).save()
             else:
                 write(rows, options, batchId=batch)
 
         def write_all(rows, batch):
-            for value in values:
+            if place == "job group":  # it has the format of a run id, but is the same in each run
+                rows.sparkSession.sparkContext.setJobGroup(str(UUID(int=1)), "etl")
+            for value, style in zip(values, styles, strict=False):
                 part = rows.where(rows.value == value).selectExpr("value", "uuid() AS random")
-                if style == "thread":
+                if place == "thread":
                     with ThreadPoolExecutor(1) as pool:
-                        pool.submit(write_one, part, batch).result()
+                        pool.submit(write_one, part, batch, style).result()
                 else:
-                    write_one(part, batch)
+                    write_one(part, batch, style)
 
         writer = spark.readStream.text(str(tmp_path / "in")).writeStream.foreachBatch(write_all)
         writer.option("checkpointLocation", str(tmp_path / "checkpoint"))
@@ -90,3 +104,10 @@ def test_foreach_batch_refuses_a_second_write_and_skips_a_retry(
             run("a", "b")
     run("a")
     assert [json.loads(each.body)["value"] for each in out.peek(9)] == ["a"]
+
+
+def test_repeated_write_outside_a_stream_is_skipped_in_the_same_session(spark, broker):
+    out = broker.queue("out")
+    for _ in range(2):
+        write(spark.sql("SELECT uuid() AS random"), out, sinkId="etl", batchId=1)
+    assert len(out.peek(9)) == 1

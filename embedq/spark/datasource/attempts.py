@@ -2,7 +2,8 @@
 
 Both have the same `sinkId` and `batchId`, and a nondeterministic column gives a retry other rows.
 Spark repeats a batch only after a restart of its query, so the run of the query identifies the
-attempt.
+attempt. Spark gives each run its own session, which is visible to the tasks of a write. `write()`
+adds a second identifier, for the writes that do not run in that session.
 """
 
 from __future__ import annotations
@@ -24,15 +25,26 @@ if TYPE_CHECKING:
 
 #: The task property that holds the streaming query's id.
 QUERY_ID_PROPERTY: Final = "sql.streaming.queryId"
-_RUN_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+#: Spark disables these settings in the session of a stream.
+_STREAM_SETTINGS: Final = (
+    "spark.sql.cbo.enabled",
+    "spark.sql.requireAllClusterKeysForDistribution",
+)
 _PROCESS_TOKEN: Final = uuid4().hex
 
 
 def run_of_task(context: TaskContext) -> str | None:
-    """Return the run id of the task's streaming query, which Spark uses as the job group."""
-    group = context.getLocalProperty("spark.jobGroup.id") or ""
-    is_run = context.getLocalProperty(QUERY_ID_PROPERTY) and _RUN_ID.fullmatch(group)
-    return group if is_run else None
+    """Return the id of the session of the stream that runs a task, or None outside a stream.
+
+    A job tag names the session of the outermost SQL execution. Unlike the job group, it is also
+    set in other threads and through Spark Connect, and applications do not replace it.
+    """
+    local = context.getLocalProperty
+    if not local(QUERY_ID_PROPERTY) and any(local(name) != "false" for name in _STREAM_SETTINGS):
+        return None
+    tag = rf"spark-session-([\w-]+)-execution-root-id-{local('spark.sql.execution.root.id')}\b"
+    found = re.search(tag, local("spark.job.tags") or "")
+    return found[1] if found else None
 
 
 def query_options(spark: Any, batch: str) -> dict[str, str]:  # noqa: ANN401
@@ -41,17 +53,15 @@ def query_options(spark: Any, batch: str) -> dict[str, str]:  # noqa: ANN401
         # A Spark Connect server starts one process for the function of each run.
         return {"_run": f"{_PROCESS_TOKEN}-{os.getpid()}"}
     with suppress(Exception):  # these interfaces are internal, and Spark Connect lacks them
-        local, session = spark.sparkContext.getLocalProperty, spark._jsparkSession  # noqa: SLF001
-        queries = session.sharedState().activeStreamingQueries()
-        if query_id := local(QUERY_ID_PROPERTY):
-            query = queries.get(spark._jvm.java.util.UUID.fromString(query_id))  # noqa: SLF001
-        else:  # a thread that the function has started
-            active = filter(None, queries.values())
-            query = next(each for each in active if session.equals(each.sparkSessionForStream()))
-        options = {"_run": str(query.runId().toString())}
+        local = spark.sparkContext.getLocalProperty
         if local("streaming.sql.batchId") == batch:
-            options["checkpointlocation"] = str(query.resolvedCheckpointRoot())
-        return options
+            query_id = spark._jvm.java.util.UUID.fromString(local(QUERY_ID_PROPERTY))  # noqa: SLF001
+            queries = spark._jsparkSession.sharedState().activeStreamingQueries()  # noqa: SLF001
+            query = queries.get(query_id)
+            return {
+                "_run": str(query.runId().toString()),
+                "checkpointlocation": str(query.resolvedCheckpointRoot()),
+            }
     return {}
 
 
@@ -63,23 +73,24 @@ def check_first_write(
     The first write of a retry is recorded, because it publishes nothing that a second write could
     be compared with. The record is the origin of an empty batch of a separate sink.
     """
-    if origin.attempt is None:
+    if not origin.attempt:
         return
     first = published
-    if first.attempt != origin.attempt:
+    if not origin.has_attempt_of(first):
         retries = f"retries:{sha256(sink.encode()).hexdigest()}"
         number = admin.newest_batch(queue, retries)
         first = Origin.published(admin, queue, retries, number)
-        if first.attempt != origin.attempt:
+        if not origin.has_attempt_of(first):
             following = (number or 0) + 1
             admin.stage_publish(queue, retries, following, [], "skip", None, origin.encode())
             # A concurrent write may have taken the number.
             first = Origin.published(admin, queue, retries, following)
-    if first.attempt == origin.attempt and first.digest != origin.digest:
+    if origin.has_attempt_of(first) and first.digest != origin.digest:
         raise InvalidOption(
             f"queue {queue!r}: expected one write for each batchId of sinkId {sink!r}, got a "
             "second write with other rows; it was not stored",
             hint="keep this sinkId for the first write of the batch, and give each further write "
-            "its own sinkId",
+            "its own sinkId; if the function repeats a write that has succeeded, persist() its "
+            "rows or let Spark retry the batch",
             argument="sinkId",
         )

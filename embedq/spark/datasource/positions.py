@@ -117,7 +117,8 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
         offsets: A hash of the query id and of the offsets at which the batch starts and ends.
         end: The end offset, if the only source is an embedq database.
         time: For a replay, when the last matching row received its position, in microseconds.
-        attempt: For a write in `foreachBatch`, the run of the query and the batch number.
+        attempt: For a write in `foreachBatch`, each known id of the query's run, with the batch
+            number.
     """
 
     digest: int | None = None
@@ -125,7 +126,11 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     offsets: str | None = None
     end: OffsetJson | None = None
     time: int | None = None
-    attempt: str | None = None
+    attempt: tuple[str, ...] = ()
+
+    def has_attempt_of(self, other: Origin) -> bool:
+        """Return whether both writes are known to belong to one attempt of a batch."""
+        return not set(self.attempt).isdisjoint(other.attempt)
 
     @classmethod
     def planned(cls, checkpoint: str | None, batch: int) -> Origin:

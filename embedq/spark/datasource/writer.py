@@ -455,13 +455,13 @@ class Sink:
             return None
         parts = [result.part for result in written if result.part is not None]
         query = next((result.query for result in written if result.query), None)
-        run = options.run or next((result.run for result in written if result.run), None)
+        runs = [options.run, next((result.run for result in written if result.run), None)]
         origin = msgspec.structs.replace(
             Origin.planned(options.checkpoint, batch)
             if options.checkpoint
             else msgspec.json.decode(options.origin, type=Origin),
             digest=sum(result.digest for result in written) % SEQ_MAX,
-            attempt=f"{run}/{batch}" if run and options.batch is not None else None,
+            attempt=tuple(f"{run}/{batch}" for run in runs if run and options.batch is not None),
         )
 
         def publish(older: str) -> Published:
