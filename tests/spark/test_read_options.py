@@ -36,7 +36,7 @@ def test_starting_and_ending_offsets():
     assert parse_read_options({**MINIMAL, "startingOffsets": "Latest"}).start == "latest"
     assert parse_read_options({**MINIMAL, "startingOffsets": '{"v": 1, "seq": 7}'}).start.seq == 7
     assert parse_read_options({**MINIMAL, "endingOffsets": "latest"}).end is None
-    assert parse_read_options({**MINIMAL, "endingOffsets": '{"seq": 7}'}).end == 7
+    assert parse_read_options({**MINIMAL, "endingOffsets": '{"seq": 7}'}).end.seq == 7
 
 
 def test_group_with_max_hold():

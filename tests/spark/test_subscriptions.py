@@ -186,6 +186,51 @@ def test_offset_without_queues_records_them_in_its_next_batch(api, broker):
     assert query.run(subscribe="orders,refunds") == [[1]]
 
 
+def test_max_hold_does_not_make_a_queue_of_an_offset_without_queues_look_added(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    orders.put(b"x")
+    refunds.put(b"x")
+    query = Query(**orders.spark_options(group="lake", subscribe="orders,refunds", maxHold="1h"))
+    assert query.run() == [[1, 2]]  # Spark has not committed this batch to the group
+    query.offset = without_subscription(query.offset)
+    broker.backend.admin.feed_commit("orders", "lake", 1)  # as maxHold does
+    assert flat(query.run()) == []
+
+
+@admission_control
+def test_batch_read_between_two_offsets_of_a_stream_has_the_rows_of_that_batch(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    refunds.put_many([b"x"] * 3)
+    orders.put(b"x")
+    query = Query(**orders.spark_options())
+    query.run()
+    options, start = query.options | {"subscribe": "orders,refunds"}, query.offset
+    reader = direct.stream_of(options | {"maxOffsetsPerTrigger": 2})
+    for expected in ([1, 2], [3]):
+        end = reader.latestOffset(start, reader.getDefaultReadLimit())
+        bounds = {"startingOffsets": json.dumps(start), "endingOffsets": json.dumps(end)}
+        assert [row["seq"] for row in direct.read(options | bounds)] == expected
+        start = end
+
+
+def test_batch_read_applies_the_offset_of_a_stream_to_another_queue(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    refunds.put(b"before")
+    orders.put(b"x")
+    query = Query(**orders.spark_options())
+    query.run()
+    refunds.put(b"after")
+    options = refunds.spark_options(startingOffsets=json.dumps(query.offset))
+    assert direct.read(options) == [{"seq": 3}]
+
+
+def test_stream_refuses_an_ending_offset_at_which_its_queues_differ(api):
+    end = json.dumps({"seq": 5, "queues": ["a", "b"], "behind": {"b": 2}})
+    direct.stream_of({"path": "q.db", "subscribe": "a", "endingOffsets": end})
+    with pytest.raises(InvalidOption, match="endingOffsets"):
+        direct.stream_of({"path": "q.db", "subscribe": "a,b", "endingOffsets": end})
+
+
 @pytest.mark.parametrize("keys", [{"queues": "a"}, {"pattern": "("}, {"behind": {"a": -1}}])
 def test_invalid_subscription_in_an_offset_is_refused(keys):
     start = json.dumps({"seq": 1} | keys)

@@ -63,7 +63,7 @@ class ReadOptions(NamedTuple):
     pattern: str | None
     feed: ScanSource
     start: Start | Offset | None
-    end: int | None
+    end: Offset | None
     since_ms: int | None
     until_ms: int | None
     per_trigger: int | None
@@ -281,9 +281,9 @@ def _start(settings: Mapping[str, str]) -> Start | Offset | None:
     return _offset("startingOffsets", text)
 
 
-def _end(settings: Mapping[str, str]) -> int | None:
+def _end(settings: Mapping[str, str]) -> Offset | None:
     text = _text(settings, "endingOffsets")
-    return None if text is None or text.lower() == "latest" else _offset("endingOffsets", text).seq
+    return None if text is None or text.lower() == "latest" else _offset("endingOffsets", text)
 
 
 def _states(settings: Mapping[str, str], feed: str) -> tuple[int | str, ...]:

@@ -159,6 +159,8 @@ class Subscription:
         if offset.has_subscription:
             return set(filter(offset.covers, self.names))
         committed = {name for name, floor in self.floors.items() if floor}
+        if self._options.max_hold_s and offset.seq not in self.floors.values():
+            committed = set()  # maxHold also advances a group, but only in some queues
         return committed or set(self.floors) or self.names
 
     def recorded_in(self, offset: Offset) -> Subscription:
@@ -199,8 +201,9 @@ class Subscription:
     def ending_position(self) -> int:
         """Resolve `endingTimestamp` or `endingOffsets`. The result is at most the head."""
         options = self._options
-        end = options.end if options.until_ms is None else self.position_before(options.until_ms)
-        return self.head if end is None else min(end, self.head)
+        if options.until_ms is not None:
+            return min(self.position_before(options.until_ms), self.head)
+        return self.head if options.end is None else min(options.end.seq, self.head)
 
     def position_before(self, time_ms: int) -> int:
         """Return the position before the first row at or after a time, or the head."""
@@ -468,8 +471,15 @@ class BatchReader(PartitionReader, DataSourceReader):
         with open_scanner(options) as scanner:
             subscription = Subscription(scanner, options)
             start = subscription.starting_offset()
+            end = options.end if options.until_ms is None else None
+            # The start applies to every queue, unless a stream added it between the two offsets.
+            added = {
+                n for n in subscription.names if end and end.covers(n) and not start.covers(n)
+            }
+            start = start._replace(queues=tuple(subscription.names - added), pattern=None)
             subscription.resume(start)
-            ends = dict.fromkeys(subscription.names, subscription.ending_position())
+            through, behind = subscription.ending_position(), (end and end.behind) or {}
+            ends = {name: min(through, behind.get(name, through)) for name in subscription.names}
             return subscription.partitions(start, ends)
 
 

@@ -346,6 +346,14 @@ if spark_version() >= (4, 2):
 
 def create_stream_reader(options: ReadOptions, schema: StructType) -> DataSourceStreamReader:
     """Create the streaming reader for the installed Spark. Raises InvalidOption."""
+    behind = options.end.behind if options.end and options.until_ms is None else None
+    if lagging := set(filter(options.subscribes_to, behind or ())):
+        raise InvalidOption(
+            "endingOffsets of a stream must have one position for all its queues, got another "
+            f"position for {quoted(lagging)}",
+            hint="remove the key `behind` from the offset, or use a batch read",
+            argument="endingOffsets",
+        )
     if (version := spark_version()) >= (4, 2):
         return StreamReader(options, schema)
     if options.per_trigger is not None:
