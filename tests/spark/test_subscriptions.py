@@ -128,6 +128,20 @@ def test_unfinished_batch_is_repeated_with_its_queues(api, broker, before, after
     assert sorted(rows + flat(query.run(subscribe="orders,refunds"))) == [1, 2]
 
 
+@pytest.mark.parametrize("api", [(4, 0)], indirect=True)
+def test_group_keeps_the_position_of_a_queue_that_leaves_in_an_unfinished_batch(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    orders.put(b"x")
+    refunds.put(b"x")
+    query = Query(**orders.spark_options(group="lake", subscribe="orders,refunds"))
+    assert query.run() == [[1, 2]]
+    # The driver dies after it has logged this offset, so Spark never commits the previous one.
+    end = direct.stream_of(query.options | {"subscribe": "orders"}).latestOffset()
+    direct.stream_of(query.options).partitions(query.offset, end)
+    query.offset = end
+    assert flat(query.run()) == []
+
+
 @pytest.mark.parametrize("include", ["messages", "history"])
 def test_rows_that_expired_before_a_queue_was_added_are_not_a_loss(api, path, clock, include):
     with open_engine(path, clock=clock, maintenance=False) as engine:

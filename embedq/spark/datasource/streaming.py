@@ -203,10 +203,22 @@ class UnlimitedStreamReader(_StreamReader):
                 # The second batch begins at `end`, even if the initial offset has passed it.
                 self._hold_after(subscription, start, end.seq)
             elif end.seq < start.seq:
-                self._check_not_rewound(subscription, start, end)
+                self._check_not_rewound(subscription.recorded_in(end), start, end)
+            if start != self._initial and start.has_subscription:
+                self._commit_leaving(subscription, start, end)
             known = start._replace(behind={**self._departed, **(start.behind or {})})
             self._departed = subscription.departed(known) | subscription.departed(end)
         return super()._split(start, end)
+
+    def _commit_leaving(self, subscription: Subscription, start: Offset, end: Offset) -> None:
+        """Store in the group the positions of the queues that leave the query with this batch.
+
+        The end offset lacks them, and Spark does not commit the start of a batch that it repeats.
+        """
+        staying = subscription.recorded_in(end).names
+        if subscription.recorded_in(start).names - staying:
+            options = self._options._replace(names=tuple(staying), pattern=None)
+            commit_offset(options, start.to_json(), limit=0)
 
     def _check_not_rewound(self, subscription: Subscription, start: Offset, end: Offset) -> None:
         """Refuse a batch that ends before rows which were read, because they would be repeated."""
