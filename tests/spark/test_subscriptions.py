@@ -128,6 +128,20 @@ def test_unfinished_batch_is_repeated_with_its_queues(api, broker, before, after
     assert sorted(rows + flat(query.run(subscribe="orders,refunds"))) == [1, 2]
 
 
+@pytest.mark.parametrize("api", [(4, 0)], indirect=True)
+def test_group_keeps_the_position_of_a_queue_that_leaves_in_an_unfinished_batch(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    orders.put(b"x")
+    refunds.put(b"x")
+    query = Query(**orders.spark_options(group="lake", subscribe="orders,refunds"))
+    assert query.run() == [[1, 2]]
+    # The driver dies after it has logged this offset, so Spark never commits the previous one.
+    end = direct.stream_of(query.options | {"subscribe": "orders"}).latestOffset()
+    direct.stream_of(query.options).partitions(query.offset, end)
+    query.offset = end
+    assert flat(query.run()) == []
+
+
 @pytest.mark.parametrize("include", ["messages", "history"])
 def test_rows_that_expired_before_a_queue_was_added_are_not_a_loss(api, path, clock, include):
     with open_engine(path, clock=clock, maintenance=False) as engine:
@@ -184,6 +198,51 @@ def test_offset_without_queues_records_them_in_its_next_batch(api, broker):
     query.offset = without_subscription(query.offset)
     assert query.run() == [[]]
     assert query.run(subscribe="orders,refunds") == [[1]]
+
+
+def test_max_hold_does_not_make_a_queue_of_an_offset_without_queues_look_added(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    orders.put(b"x")
+    refunds.put(b"x")
+    query = Query(**orders.spark_options(group="lake", subscribe="orders,refunds", maxHold="1h"))
+    assert query.run() == [[1, 2]]  # Spark has not committed this batch to the group
+    query.offset = without_subscription(query.offset)
+    broker.backend.admin.feed_commit("orders", "lake", 1)  # as maxHold does
+    assert flat(query.run()) == []
+
+
+@admission_control
+def test_batch_read_between_two_offsets_of_a_stream_has_the_rows_of_that_batch(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    refunds.put_many([b"x"] * 3)
+    orders.put(b"x")
+    query = Query(**orders.spark_options())
+    query.run()
+    options, start = query.options | {"subscribe": "orders,refunds"}, query.offset
+    reader = direct.stream_of(options | {"maxOffsetsPerTrigger": 2})
+    for expected in ([1, 2], [3]):
+        end = reader.latestOffset(start, reader.getDefaultReadLimit())
+        bounds = {"startingOffsets": json.dumps(start), "endingOffsets": json.dumps(end)}
+        assert [row["seq"] for row in direct.read(options | bounds)] == expected
+        start = end
+
+
+def test_batch_read_applies_the_offset_of_a_stream_to_another_queue(api, broker):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    refunds.put(b"before")
+    orders.put(b"x")
+    query = Query(**orders.spark_options())
+    query.run()
+    refunds.put(b"after")
+    options = refunds.spark_options(startingOffsets=json.dumps(query.offset))
+    assert direct.read(options) == [{"seq": 3}]
+
+
+def test_stream_refuses_an_ending_offset_at_which_its_queues_differ(api):
+    end = json.dumps({"seq": 5, "queues": ["a", "b"], "behind": {"b": 2}})
+    direct.stream_of({"path": "q.db", "subscribe": "a", "endingOffsets": end})
+    with pytest.raises(InvalidOption, match="endingOffsets"):
+        direct.stream_of({"path": "q.db", "subscribe": "a,b", "endingOffsets": end})
 
 
 @pytest.mark.parametrize("keys", [{"queues": "a"}, {"pattern": "("}, {"behind": {"a": -1}}])
