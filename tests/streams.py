@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from embedq import RetryPolicy
 from embedq.spark.consumers.provider import SessionUnavailable
-from embedq.spark.streams import guard, supervision
+from embedq.spark.streams import checkpoints, guard, supervision
 from tests.polling import wait_until
 
 QUICK_RETRY = RetryPolicy(max_attempts=3, base=0.01)
@@ -49,14 +49,6 @@ class Query:
         self.lastProgress = progress
 
 
-class _Session(list):
-    """The queries that a run has started."""
-
-    @property
-    def streams(self):
-        return SimpleNamespace(active=self)
-
-
 class _Harness:
     """Replaces `SparkHarness`."""
 
@@ -82,7 +74,7 @@ class _Harness:
         return None
 
     def call(self, _runner, invocation, handler):
-        session = self._session = _Session()
+        session = self._session = []  # the queries that the run has started
         invocation.on_cancel = lambda: [query.stop() for query in session]
         try:
             handler()
@@ -106,12 +98,16 @@ class Streams:
         monkeypatch.setattr(guard, "is_connect", lambda _: True)
         monkeypatch.setattr(guard, "TAKEOVER_S", 0.3)
 
-    def declare(self, broker, name="totals", *, prepare=lambda _: None, **options):
+    def declare(self, broker, name="totals", *, prepare=lambda _: None, checkpoint="", **options):
         """Declare a stream. `prepare` receives each new query, and can raise or end it."""
+        command = SimpleNamespace(
+            options={"checkpointLocation": checkpoint or name}, query_name=""
+        )
+        writer = SimpleNamespace(_write_proto=command, _session=None)
 
         @broker.stream(name=name, **{"spark": list, "retry": QUICK_RETRY, **options})
         def start(session):
-            session.append(query := Query())
+            session.append(query := checkpoints._start(lambda _: Query(), writer))
             self.queries.append(query)
             prepare(query)
             return query

@@ -110,7 +110,9 @@ class Streams:
             active = [x for x in self.list() if x.name in names and x.state not in ended]
             if not active:
                 return
-            idle_polls = idle_polls + 1 if all(each.idle for each in active) else 0
+            # A message can have arrived since the latest trigger.
+            is_idle = all(each.idle and not each.lag_s for each in active)
+            idle_polls = idle_polls + 1 if is_idle else 0
             time.sleep(_POLL_S)
 
 

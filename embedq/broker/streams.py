@@ -22,7 +22,7 @@ from embedq.errors import UsageError
 from embedq.names import STREAM_QUEUE_PREFIX, is_stream_queue
 from embedq.storage.ops.streams import SaveStream
 from embedq.storage.read.jobs import JOB_GROUP
-from embedq.storage.read.streams import StreamRecord, get_record
+from embedq.storage.read.streams import StreamRecord, get_record, records
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
@@ -62,8 +62,30 @@ def report(engine: Core, queue: str, seq: int, token: int, record: StreamRecord)
     stored = engine.reader.read(get_record, record.name) or record
     if record.generation != stored.generation:  # a restart takes precedence over the outcome
         record = _due_again(record)
-    record = replace(record, paused=stored.paused, generation=stored.generation)
+    record = replace(
+        record, paused=stored.paused, generation=stored.generation, checkpoint=stored.checkpoint
+    )
     commit_fenced(engine, queue, seq, token, SaveStream(record.name, record))
+
+
+def claim(engine: Core, queue: str, seq: int, token: int, checkpoint: str) -> str | None:
+    """Implement `Admin.stream_claim`."""
+    name = queue.removeprefix(STREAM_QUEUE_PREFIX)
+    record, ops = engine.reader.read(get_record, name) or StreamRecord(name), []
+    for owner in engine.reader.read(records):
+        if owner.checkpoint == checkpoint and owner.name != name:
+            if _is_declared(engine, owner.name):
+                raise UsageError(
+                    f"stream {name!r} cannot start, because its checkpoint belongs to stream "
+                    f"{owner.name!r}, which a running process declares",
+                    hint="give each stream its own checkpoint or, if the stream was renamed, stop "
+                    "the processes that use the old name",
+                )
+            record = replace(record, lock=owner.lock or record.lock)
+            ops.append(SaveStream(owner.name, replace(owner, checkpoint=None, lock=None)))
+    ops.append(SaveStream(name, replace(record, checkpoint=checkpoint)))
+    commit_fenced(engine, queue, seq, token, *ops)
+    return record.lock
 
 
 def control(engine: Core, name: str, action: StreamAction) -> None:
@@ -90,16 +112,22 @@ def statuses(engine: Core) -> list[StreamStatus]:
 
 
 def _remove(engine: Core, name: str) -> None:
+    if _is_declared(engine, name):
+        raise UsageError(
+            f"cannot remove stream {name!r}, because a running process declares it",
+            hint="pause the stream, or delete its declaration and restart the process first",
+        )
     if (queue := engine.queues.get(STREAM_QUEUE_PREFIX + name)) is not None:
-        processes = engine.process_registry.processes()
-        is_declared = any(x.queue == queue.name for each in processes for x in each.consumers)
-        if is_declared or any(group.leases for group in queue.groups):
-            raise UsageError(
-                f"cannot remove stream {name!r}, because a running process declares it",
-                hint="pause the stream, or delete its declaration and restart the process first",
-            )
         delete_queue(engine, queue, None)
     _save(engine, name, None)
+
+
+def _is_declared(engine: Core, name: str) -> bool:
+    """Return whether a running process has the stream's consumer or its lease."""
+    if (queue := engine.queues.get(STREAM_QUEUE_PREFIX + name)) is None:
+        return False
+    consumers = (x for each in engine.process_registry.processes() for x in each.consumers)
+    return any(x.leases for x in queue.groups) or any(x.queue == queue.name for x in consumers)
 
 
 def _due_again(record: StreamRecord) -> StreamRecord:

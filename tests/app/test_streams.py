@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import threading
 from datetime import UTC, datetime
 from hashlib import sha256
 
@@ -12,6 +13,7 @@ from embedq import Broker, InvalidOption, RetryPolicy, StreamNotFound, UsageErro
 from embedq.broker.dispositions import Nack
 from embedq.lifecycle import Outcome
 from embedq.metrics import Collector
+from embedq.spark.streams import guard, supervision
 from embedq.testing import Sandbox
 from tests.polling import wait_until
 from tests.streams import InvalidQueryError, Streams, wait_for
@@ -66,6 +68,77 @@ def test_pause_resume_and_restart_from_a_process_without_the_stream(streams, loc
         other.streams.restart("totals")
         wait_for(other, state="running", starts=3, failures=0, last_error=None)
         assert streams.active == streams.queries[-1:]
+
+
+def test_a_checkpoint_belongs_to_one_of_the_declared_streams(streams, location):
+    first, second = Broker(location), Broker(location)
+    streams.declare(first, "old", checkpoint="checkpoints/totals")
+    streams.declare(second, "new", checkpoint="./checkpoints//totals/")
+    with first:
+        wait_for(first, "old", state="running")
+        with second:
+            status = wait_for(first, "new", 10, state="failed")
+            assert "its checkpoint belongs to stream 'old'" in status.last_error
+            first.streams.pause("old")  # the other stream would take its rows
+            wait_for(first, "old", state="paused")
+            first.streams.restart("new")
+            wait_for(first, "new", state="failed", starts=6)
+            assert len(streams.queries) == 1
+    with second:  # the function was renamed
+        wait_for(second, "new", state="running")
+        with first:
+            first.streams.resume("old")
+            assert "belongs to stream 'new'" in wait_for(first, "old", state="failed").last_error
+
+
+def test_a_renamed_stream_waits_for_the_query_of_a_dead_worker(streams, path, monkeypatch):
+    before, after, waits = Broker(path), Broker(path), []
+    streams.declare(before, "old", checkpoint="totals")
+    streams.declare(after, "new", checkpoint="totals")
+    with monkeypatch.context() as patch, before:
+        patch.setattr(guard.QueryGuard, "release", lambda _: False)
+        wait_for(before, "old", state="running")
+        lock = before.backend.admin.stream_request_run("old").lock
+        before.stop()
+
+    def wait_for_run(lock, stopped, _on_delay):
+        waits.append((lock, len(streams.queries)))
+        return len(waits) > 1 or not stopped.wait()
+
+    monkeypatch.setattr(supervision, "wait_for_run", wait_for_run)
+    with after:
+        wait_until(lambda: waits, 10)
+        after.streams.restart("new")  # the next run must still wait
+        wait_for(after, "new", state="running", failures=0, last_error=None)
+    assert waits == [(lock, 1)] * 2
+
+
+def test_a_successor_reports_a_query_that_does_not_stop(streams, broker, monkeypatch):
+    unlocked = threading.Event()
+    monkeypatch.setattr(guard.QueryGuard, "release", lambda _: unlocked.is_set())
+    monkeypatch.setattr(guard, "try_lock", lambda _: unlocked.is_set())
+    streams.declare(broker)
+    wait_for(broker, state="running")
+    guard._lock_path(broker.backend.admin.stream_request_run("totals").lock).touch()
+    broker.streams.restart("totals")
+    try:
+        status = wait_for(broker, timeout=10, state="starting", failures=1)
+    finally:
+        unlocked.set()
+    assert "the previous query has not stopped" in status.last_error
+    wait_for(broker, state="running", starts=2)
+
+
+def test_the_guard_is_armed_before_the_first_report_of_a_query(streams, broker, monkeypatch):
+    states = []
+
+    def renew(_guard, _age):
+        states.append(broker.streams.status("totals").state)
+        return True
+
+    monkeypatch.setattr(guard.QueryGuard, "renew", renew)
+    streams.declare(broker)
+    assert wait_until(lambda: states)[0] == "starting"  # a report blocks while there is no host
 
 
 def test_async_variants(streams, broker):
@@ -236,6 +309,31 @@ def test_a_burst_waits_for_the_streams_and_the_jobs_that_they_enqueue(streams, p
     streams.declare(broker, prepare=prepare)
     assert broker.run(burst=True).is_clean
     assert (handled, broker.streams.status("totals").last_batch) == ([1], 0)
+
+
+def test_a_burst_waits_for_the_next_trigger_if_messages_are_unread(streams, path, monkeypatch):
+    broker, polls = Broker(path), []
+    clicks = broker.queue("clicks")
+
+    def prepare(query):
+        database = sha256(broker.backend.admin.feed_survey("messages").key).hexdigest()[:16]
+        offset = {"v": 1, "db": database, "queues": ["clicks"], "seq": clicks.put("read").seq}
+        query.complete_batch(0, 1, offset)
+        polls.append(offset | {"seq": clicks.put("unread").seq})
+
+    def poll():
+        if polls:
+            polls.append(None)
+        if len(polls) == 100:
+            streams.active[0].complete_batch(1, 1, polls[0])
+        return listed()
+
+    listed = broker.streams.list
+    monkeypatch.setattr(broker.streams, "list", poll)
+    monkeypatch.setattr("embedq.app.streams._POLL_S", 0.01)
+    streams.declare(broker, prepare=prepare)
+    broker.run(burst=True)
+    assert broker.streams.status("totals").last_batch == 1
 
 
 def test_a_sandbox_runs_no_stream(streams, path):

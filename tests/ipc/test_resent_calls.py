@@ -264,6 +264,7 @@ FENCED = {
     "job_suspend": lambda r: [*r.running_job(), GATHER, CHILD],
     "job_report_wait": awaited_successor,
     "settle_successors": claimed_successor,
+    "stream_claim": lambda r: [*r.running_job(), "checkpoint"],
     "stream_report": lambda r: [*r.running_job(), StreamRecord("s", phase="running")],
 }
 REPEATABLE = DECLARATIONS | KEYED | FENCED

@@ -11,6 +11,7 @@ import threading
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -148,6 +149,21 @@ def test_streams_end_fail_and_pause(request, api_name, spark, broker, tmp_path, 
         writer = rows.writeStream.format("noop").option("checkpointLocation", f"{tmp_path}/once")
         return writer.trigger(availableNow=True).start()
 
+    @broker.stream(spark=factory, retry=RetryPolicy(max_attempts=1))
+    def twin(session):
+        session.conf.set("spark.sql.streaming.checkpointLocation", f"{tmp_path}/once/../")
+        rows = session.readStream.format("rate").load()
+        return rows.writeStream.queryName("endless").start(format="noop")
+
+    @broker.stream(spark=factory)
+    def no_checkpoint(session):
+        return session.readStream.format("rate").load().writeStream.format("noop").start()
+
+    status = wait_for(broker, "twin", TIMEOUT_S, state="failed")
+    assert "belongs to stream 'endless'" in status.last_error
+    status = wait_for(broker, "no_checkpoint", TIMEOUT_S, state="failed", starts=1)
+    assert 'add .option("checkpointLocation"' in status.last_error
+    wait_for(broker, "endless", state="running", starts=1)
     status = wait_for(broker, "invalid", TIMEOUT_S, state="failed", starts=1)
     assert "UNRESOLVED_COLUMN" in status.last_error
     wait_for(broker, "once", TIMEOUT_S, state="finished", last_batch_rows=7, lag_s=None)
@@ -165,25 +181,19 @@ def test_mistakes_in_a_stream_are_named(spark, broker, tmp_path):
     def factory():
         return spark
 
-    def rows(session):
-        return session.readStream.format("rate").load().writeStream
-
     @broker.stream(spark=factory)
     def two_queries(session):
         return [rate_query(session, tmp_path / name) for name in "ab"][-1]
 
-    @broker.stream(spark=factory)
-    def no_checkpoint(session):
-        return rows(session).format("noop").start()
-
     @broker.stream(spark=factory, retry=RetryPolicy(max_attempts=1))
     def failing_batch(session):
-        writer = rows(session).option("checkpointLocation", str(tmp_path / "c"))
-        return writer.foreachBatch(lambda *_: 1 / 0).start()
+        writer = (
+            session.readStream.format("rate").load().writeStream.foreachBatch(lambda *_: 1 / 0)
+        )
+        return writer.start(checkpointLocation=str(tmp_path / str(uuid4())))
 
     for name, cause in {
         "two_queries": "declare a stream for each query",
-        "no_checkpoint": 'add .option("checkpointLocation"',
         "failing_batch": "ZeroDivisionError: division by zero",
     }.items():
         assert cause in wait_for(broker, name, TIMEOUT_S, state="failed", starts=1).last_error
@@ -225,7 +235,8 @@ def test_the_jvm_stops_the_query_of_a_stalled_run_before_a_successor_starts(
     def is_unlocked():
         no_wait = threading.Event()
         no_wait.set()
-        return guard.wait_for_run(broker.backend.admin.stream_request_run("totals").lock, no_wait)
+        lock = broker.backend.admin.stream_request_run("totals").lock
+        return guard.wait_for_run(lock, no_wait, pytest.fail)
 
     monkeypatch.setattr(supervision, "write_leased", stall)
     monkeypatch.setattr(guard, "CONFIRMATION_S", 4)

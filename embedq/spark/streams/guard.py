@@ -11,13 +11,16 @@ time after which the JVM has stopped the query.
 
 from __future__ import annotations
 
+import math
 import tempfile
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
+from embedq.clock import SystemClock
 from embedq.platform.locks import try_lock
 from embedq.platform.retry import remove_file
 from embedq.spark.sessions import is_connect
@@ -37,16 +40,23 @@ def _lock_path(lock: str) -> Path:
     return Path(tempfile.gettempdir(), Path(f"embedq-stream-{lock}.lock").name)
 
 
-def wait_for_run(lock: str, stopped: threading.Event) -> bool:
-    """Wait until the query of an earlier run has ended. Return False if `stopped` is set first."""
+def wait_for_run(lock: str, stopped: threading.Event, on_delay: Callable[[], None]) -> bool:
+    """Wait until the query of an earlier run has ended. Return False if `stopped` is set first.
+
+    `on_delay` is called once if the query outlasts the time in which its JVM should stop it.
+    """
     try:
         file = _lock_path(lock).open("r+b")
     except OSError:  # the run was on another machine, or in another container
         return not stopped.wait(TAKEOVER_S)
     with file:
+        deadline = SystemClock.monotonic() + TAKEOVER_S
         while not try_lock(file.fileno()):
             if stopped.wait(_POLL_S):
                 return False
+            if SystemClock.monotonic() > deadline:
+                deadline = math.inf
+                on_delay()
     return True
 
 

@@ -11,6 +11,7 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
@@ -23,11 +24,13 @@ from embedq.errors import EmbedqError, InvalidOption, SparkFailed, StaleLease, i
 from embedq.jobs.attempt import call_store, write_leased
 from embedq.message import ErrorInfo
 from embedq.names import STREAM_QUEUE_PREFIX
+from embedq.platform.shell import quote
 from embedq.policy import RetryPolicy, explicit_limit, matches_retry_on
 from embedq.spark.consumers.classification import is_permanent
 from embedq.spark.consumers.harness import SparkHarness
 from embedq.spark.consumers.provider import SessionUnavailable
 from embedq.spark.sessions import is_alive
+from embedq.spark.streams.checkpoints import start_query
 from embedq.spark.streams.guard import QueryGuard, delete_lock, wait_for_run
 from embedq.spark.streams.progress import ProgressReader
 from embedq.storage.read.streams import StreamRecord
@@ -55,14 +58,14 @@ _PROGRESS_S: Final = 1
 _HEARTBEAT_S: Final = 3.0
 _MAX_ERROR_CHARS: Final = 1000
 _SESSION_LOST: Final = "the JVM has exited, or the session was stopped"
+_STILL_RUNNING: Final = (
+    "the previous query has not stopped, because its worker is suspended or blocked; the stream "
+    "starts when that process resumes or exits, and `embedq workers` lists it"
+)
 #: What Spark adds to the cause of a failed query: its ids before it, and its plan after it.
 _QUERY_DETAILS: Final = re.compile(
     r"\[STREAM_FAILED\] Query .*?\] terminated with exception: | SQLSTATE: XXKST"
     r"|\n=== Streaming Query ===(?s:.*?)(?=\nJVM stacktrace:|\nCaused by: |\Z)"
-)
-#: The folders that Spark creates for a query that has no checkpoint location, or no name in it.
-_RANDOM_CHECKPOINT: Final = re.compile(
-    r"/(temporary-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/?$"
 )
 _RNG: Final = random.SystemRandom()
 
@@ -92,7 +95,6 @@ def stream_consumer(
     ) is None:
         raise invalid_value("spark", factory, "a function that returns a session")
     harness = StreamHarness(name, function, retry or _DEFAULT_RETRY, spark)
-    harness.is_isolated = mode != "shared"
 
     def run_stream(_body: bytes, _delivery: Delivery[bytes], spark: Any) -> None:  # noqa: ANN401
         harness.run_query(spark)
@@ -106,9 +108,6 @@ def stream_consumer(
 
 class StreamHarness:
     """The `Harness` of a stream. It adds the stream's record to the calls of a `SparkHarness`."""
-
-    #: Whether a run's session has only the queries of that run.
-    is_isolated = True
 
     def __init__(
         self, name: str, function: Callable[..., Any], retry: RetryPolicy, spark: SparkHarness
@@ -220,17 +219,37 @@ class StreamRun:
         worker = f"{os.getpid()}@{socket.gethostname()}"
         self._report(phase="starting", worker=worker, starts=record.starts + 1, retry_at=0)
         try:
-            if record.lock is not None:
-                text = "stream %r waits until its query in process %s has stopped"
-                _log.info(text, name, record.worker)
-                if not wait_for_run(record.lock, self._stopped):
-                    return
-                self._forget_lock()
-            self._call(handler)
+            if self._wait_for_previous_query():
+                self._call(handler)
         finally:
-            is_released = self._guard is not None and self._guard.release()
-            outcome = self._outcome or {"phase": "waiting"}
-            (self._forget_lock if is_released else self._report)(**outcome)
+            outcome, guard = self._outcome or {"phase": "waiting"}, self._guard
+            if guard is not None and guard.release() and self._record.lock == guard.lock:
+                self._replace_lock(None, **outcome)
+            else:
+                self._report(**outcome)
+
+    def _wait_for_previous_query(self, next_lock: str | None = None) -> bool:
+        """Wait for the record's lock, and replace it. Return False if the run is stopped first."""
+        if (lock := self._record.lock) is not None:
+            _log.info("stream %r waits until the previous query has stopped", self._harness.name)
+            if not wait_for_run(lock, self._stopped, self._report_delay):
+                return False
+            self._replace_lock(next_lock)
+        return True
+
+    def _report_delay(self) -> None:
+        _log.warning("stream %r cannot start: %s", self._harness.name, _STILL_RUNNING)
+        failures = self._record.failures + 1
+        self._report(failures=failures, error=_STILL_RUNNING, error_at=self._backend.now_ms())
+
+    def _claim(self, guard: QueryGuard, checkpoint: str) -> None:
+        """Take the checkpoint, and wait for a query that has used it under another name."""
+        lock = write_leased(self._delivery, self._backend.admin.stream_claim, checkpoint)
+        if lock != guard.lock:
+            self._record = replace(self._record, lock=lock)
+            if not self._wait_for_previous_query(guard.lock):
+                delete_lock(guard.lock)
+                raise SparkFailed("the stream was stopped before its query started")
 
     def _call(self, handler: Callable[[], object]) -> None:
         spark = self._harness.spark
@@ -256,9 +275,9 @@ class StreamRun:
         try:
             guard.acquire()
             self._report(lock=guard.lock)
-            started = self._harness.function(session)
-            query = _checked_query(started, session if self._harness.is_isolated else None)
+            query = start_query(self._harness.function, session, partial(self._claim, guard))
             guard.watch(query)
+            guard.renew(0)  # the first report blocks while there is no host
             self._follow(query, guard)
             if self._cancelled.requested is None:
                 query.awaitTermination()  # raises its error
@@ -266,7 +285,8 @@ class StreamRun:
                     raise SparkFailed(_SESSION_LOST)  # noqa: TRY301
                 self._outcome = {"phase": "finished", "failures": 0}
         except BaseException as error:
-            if self._cancelled.requested is None and self._delivery.lease.is_held:
+            is_stopped = self._stopped.is_set() or self._cancelled.requested is not None
+            if not is_stopped and self._delivery.lease.is_held:
                 if is_alive(session):
                     is_invalid = isinstance(error, InvalidOption) or is_permanent(error)
                     self._fail(error, is_final=is_invalid and query is None)
@@ -314,7 +334,8 @@ class StreamRun:
         self._outcome = {"failures": failures, "error": cause, "error_at": backend.now_ms()}
         if is_final or policy.gives_up(error) or 0 < limit <= failures:
             self._outcome["phase"] = "failed"
-            level, effect = logging.ERROR, "fix the cause, then run `embedq streams restart NAME`"
+            command = f"embedq streams restart {quote(self._harness.name)}"
+            level, effect = logging.ERROR, f"fix the cause, then run `{command}`"
         else:
             delay = policy.delay(failures, _RNG)
             self._outcome |= {"phase": "retrying", "retry_at": backend.now_ms() + int(delay * 1e3)}
@@ -324,34 +345,13 @@ class StreamRun:
         text = escape_controls(f"{cause}; {effect}{details}", keep="\n\t")
         _log.log(level, "stream %r has failed: %s", self._harness.name, text)
 
-    def _forget_lock(self, **changes: Any) -> None:  # noqa: ANN401
+    def _replace_lock(self, next_lock: str | None, **changes: Any) -> None:  # noqa: ANN401
         """Record that the query with the record's lock has stopped."""
         lock = self._record.lock
-        self._report(lock=None, **changes)
+        self._report(lock=next_lock, **changes)
         delete_lock(lock)
 
     def _report(self, **changes: Any) -> None:  # noqa: ANN401
         """Store the record with some changes. Raises StaleLease."""
         self._record = replace(self._record, **changes)
         write_leased(self._delivery, self._backend.admin.stream_report, self._record)
-
-
-def _checked_query(query: Any, own_session: SparkSession | None) -> StreamingQuery:  # noqa: ANN401
-    """Return the result of a stream's function if a restart would continue it correctly."""
-    if not hasattr(query, "awaitTermination"):
-        hint = "return the result of write_stream() or start(), without waiting for its end"
-        raise invalid_value("the result of a stream", query, "a StreamingQuery", hint)
-    if own_session is not None and any(x.runId != query.runId for x in own_session.streams.active):
-        raise InvalidOption(
-            "a stream must start one query, but it has started several",
-            hint="declare a stream for each query",
-        )
-    if hasattr(query, "_jsq"):  # Spark Connect does not reveal the location
-        root = query._jsq.streamingQuery().resolvedCheckpointRoot()  # noqa: SLF001
-        if _RANDOM_CHECKPOINT.search(root):
-            raise InvalidOption(
-                "the query of a stream needs a checkpoint that a restart can find, but its "
-                f"folder has a random name: {root}",
-                hint='add .option("checkpointLocation", PATH) with a fixed path',
-            )
-    return cast("StreamingQuery", query)

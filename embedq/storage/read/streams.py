@@ -27,12 +27,14 @@ class BatchRecord(msgspec.Struct, frozen=True):
 class StreamRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The stored state of a stream. Times are Unix milliseconds.
 
-    The host sets `paused` and `generation`, and the run that holds the lease sets the rest.
+    The host sets `paused`, `generation` and `checkpoint`, and the run that holds the lease sets
+    the rest.
 
     Attributes:
         name: The stream's name.
         paused: Whether the stream must not run.
         generation: The number of requested restarts. A run of an earlier generation must stop.
+        checkpoint: A digest of its latest checkpoint location, which no other record has.
         phase: What the latest run has reported, even if its process has died since.
         worker: The process of the latest run.
         starts: The number of runs.
@@ -50,6 +52,7 @@ class StreamRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str
     paused: bool = False
     generation: int = 0
+    checkpoint: str | None = None
     phase: Phase = "waiting"
     worker: str | None = None
     starts: int = 0

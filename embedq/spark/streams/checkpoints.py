@@ -1,0 +1,114 @@
+"""Find the checkpoint of a stream's query before the query starts.
+
+Spark does not lock a checkpoint, and a query uses it as soon as it has started. The methods that
+start a query are therefore wrapped. Outside a stream's function, they behave as before.
+"""
+
+# ruff: noqa: ANN401, SLF001
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import Callable
+from contextvars import ContextVar
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from embedq.errors import InvalidOption, invalid_value
+from embedq.spark.consumers.wrapping import wrap
+from embedq.support.imports import imported_module
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+    from pyspark.sql.streaming.query import StreamingQuery
+
+_WRITER_MODULES: Final = (
+    "pyspark.sql.streaming.readwriter",
+    "pyspark.sql.connect.streaming.readwriter",
+)
+#: The parameters of `start` and `toTable` have `queryName` at the same position.
+_NAME_POSITION: Final = 4
+#: While a stream's function runs: its `claim`, and the queries that it has started.
+_CALL: Final[ContextVar[tuple[Callable[[str], None], list[Any]] | None]] = ContextVar(
+    "embedq.spark.stream", default=None
+)
+
+
+def start_query(
+    function: Callable[[SparkSession], Any], session: SparkSession, claim: Callable[[str], None]
+) -> StreamingQuery:
+    """Call a stream's function, and return its query.
+
+    Before the query starts, `claim` receives a digest of its checkpoint location, and can block or
+    raise. The location itself can contain a password.
+
+    Raises:
+        InvalidOption: A restart would not continue what the function starts.
+    """
+    for module in filter(None, map(imported_module, _WRITER_MODULES)):
+        wrap(module.DataStreamWriter, "start", _start)
+        wrap(module.DataStreamWriter, "toTable", _start)
+    token = _CALL.set((claim, []))
+    try:
+        query = function(session)
+    finally:
+        _CALL.reset(token)
+    if not hasattr(query, "awaitTermination"):
+        hint = "return the result of write_stream() or start(), without waiting for its end"
+        raise invalid_value("the result of a stream", query, "a StreamingQuery", hint)
+    return cast("StreamingQuery", query)
+
+
+def _start(original: Callable[..., Any], writer: Any, /, *args: Any, **named: Any) -> Any:
+    if (call := _CALL.get()) is None:
+        return original(writer, *args, **named)
+    claim, queries = call
+    if any(each.isActive for each in queries):
+        raise InvalidOption(
+            "a stream must start one query, but it has tried to start a second one",
+            hint="declare a stream for each query",
+        )
+    options = {key.lower(): value for key, value in named.items()}
+    if len(args) > _NAME_POSITION:
+        options["queryname"] = args[_NAME_POSITION]
+    claim(sha256(_location(writer, options).encode()).hexdigest())
+    queries.append(original(writer, *args, **named))
+    return queries[-1]
+
+
+def _location(writer: Any, arguments: dict[str, Any]) -> str:
+    """Return the checkpoint location that Spark will use, in the same form for each spelling."""
+    is_connect = hasattr(writer, "_write_proto")
+    session = writer._session if is_connect else writer._spark
+    options = _connect_options(writer) if is_connect else _classic_options(writer)
+    options |= {key: value for key, value in arguments.items() if value is not None}
+    if not (location := options.get("checkpointlocation")):
+        root = session.conf.get("spark.sql.streaming.checkpointLocation", None)
+        if not (root and options.get("queryname")):
+            raise InvalidOption(
+                "the query of a stream needs a checkpoint that a restart can find, but it has "
+                "no checkpoint location",
+                hint='add .option("checkpointLocation", PATH) with a fixed path',
+            )
+        location = f"{root}/{options['queryname']}"
+    if is_connect:  # only the server can resolve the path
+        return posixpath.normpath(str(location))
+    path = session._jvm.org.apache.hadoop.fs.Path(str(location))
+    settings = session._jsparkSession.sessionState().newHadoopConf()
+    uri = path.getFileSystem(settings).makeQualified(path).toUri()
+    return str(os.path.realpath(uri.getPath()) if uri.getScheme() == "file" else uri.toString())
+
+
+def _connect_options(writer: Any) -> dict[str, Any]:
+    command = writer._write_proto
+    options = {key.lower(): value for key, value in command.options.items()}
+    return options | ({"queryname": command.query_name} if command.query_name else {})
+
+
+def _classic_options(writer: Any) -> dict[str, Any]:
+    field = writer._jwrite.getClass().getDeclaredField("extraOptions")
+    field.setAccessible(True)
+    options = field.get(writer._jwrite)
+    keys = ("checkpointlocation", "queryname")
+    return {key: options.apply(key) for key in keys if options.contains(key)}
