@@ -228,9 +228,9 @@ def test_the_jvm_stops_the_query_of_a_stalled_run_before_a_successor_starts(
     write = supervision.write_leased
 
     def stall(delivery, method, record):
-        if record.phase == "running" and record.batch is not None:
+        if getattr(record, "batch", None) is not None and record.phase == "running":
             resume.wait()
-        write(delivery, method, record)
+        return write(delivery, method, record)
 
     def is_unlocked():
         no_wait = threading.Event()
@@ -247,7 +247,7 @@ def test_the_jvm_stops_the_query_of_a_stalled_run_before_a_successor_starts(
         return queries[-1][1]
 
     try:
-        wait_for(broker, timeout=TIMEOUT_S, state="running")
+        wait_until(lambda: queries, TIMEOUT_S)  # the first report can already have a batch
         wait_until(is_unlocked, TIMEOUT_S, 0.05)
         [(was_unlocked, query)] = queries
         assert (was_unlocked, query.isActive) == (False, False)
