@@ -2,13 +2,15 @@
 
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from embedq import Broker, RetryPolicy, current_job
+from embedq.clock import SystemClock
 from embedq.spark import cancel_job, running_jobs
 from embedq.spark.consumers import turns
+from embedq.spark.consumers.monitor import MONITOR
 from embedq.workers.shutdown import Signals, drain_on_signal
 from tests.polling import wait_until
 from tests.spark import begun_writes
@@ -139,12 +141,7 @@ def test_second_signal_ends_the_wait_of_a_shutdown(spark, path, gate, target):
     assert (report.released, report.stuck) == (1, 1)
 
 
-@pytest.mark.parametrize("ends", [True, False])
-def test_stop_waits_a_limited_time_for_the_write_of_a_stream(
-    spark, path, gate, target, monkeypatch, ends
-):
-    name = "embedq.spark.consumers.running_writes.STREAM_WRITE_TIMEOUT_S"
-    monkeypatch.setattr(name, WAIT_S if ends else 0.1)
+def test_stop_waits_for_the_write_of_a_stream(spark, path, gate, target, monkeypatch):
     (landing := Path(target).with_name("landing")).mkdir()
     (landing / "line").write_text("x")
     broker = Broker(path)
@@ -160,13 +157,19 @@ def test_stop_waits_a_limited_time_for_the_write_of_a_stream(
         gate.wait()
         watcher = Broker(path, role="client")
         stopping = pool.submit(broker.stop, grace=0)
-        if ends:
+        try:
             wait_until(lambda: is_finishing(watcher.get_job(handle.id)), WAIT_S)
+            hour_later = Mock(monotonic=lambda: SystemClock.monotonic() + 3600)
+            monkeypatch.setattr("embedq.spark.consumers.running_writes.SystemClock", hour_later)
+            (job,) = MONITOR.jobs
+            job.interrupt()
+            assert job.writes.delays_streams()
+        finally:
             gate.open()
-        watcher.stop()
+            watcher.stop()
         report = stopping.result(WAIT_S)
     assert (report.released, report.stuck) == (1, 0)
-    assert read(spark, target) == (NEW if ends else [])
+    assert read(spark, target) == NEW
 
 
 def test_appends_to_one_folder_take_turns_whatever_they_call_it(spark, path, tmp_path):

@@ -16,8 +16,6 @@ from embedq.support.locks import new_rlock
 
 _log = logging.getLogger("embedq.spark")
 
-#: How long the writes of `foreachBatch` can delay a stop. The restarted query repeats the batch.
-STREAM_WRITE_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.2
 #: Seconds between the reports to the host, and for which the host shows each one.
 _REPORT_INTERVAL_S: Final = 2.0
@@ -31,7 +29,8 @@ class RunningWrites:
         self._changed = threading.Condition(new_rlock())
         #: Whether each write belongs to a streaming query.
         self._writes: dict[object, bool] = {}
-        self._stream_deadline = math.inf
+        #: Whether the call's queries must stop, so that they may begin no further write.
+        self.are_streams_stopping = False
 
     @contextmanager
     def add(self, *, is_stream: bool) -> Iterator[None]:
@@ -47,27 +46,16 @@ class RunningWrites:
                 self._changed.notify_all()
 
     def stop_streams(self) -> None:
-        """Record that the call's queries must stop, which starts the timeout of their writes."""
-        deadline = SystemClock.monotonic() + STREAM_WRITE_TIMEOUT_S
-        self._stream_deadline = min(self._stream_deadline, deadline)
-
-    @property
-    def are_streams_stopping(self) -> bool:
-        """Whether `stop_streams` has been called."""
-        return self._stream_deadline < math.inf
+        """Record that the call's queries must stop."""
+        self.are_streams_stopping = True
 
     def delays_stop(self) -> bool:
         """Return whether the call must wait for a write before it stops."""
-        return bool(self._awaited())
+        return bool(self._writes)
 
     def delays_streams(self) -> bool:
         """Return whether the call's queries must wait for a write before they stop."""
-        return any(self._awaited().values())
-
-    def _awaited(self) -> dict[object, bool]:
-        is_overdue = SystemClock.monotonic() >= self._stream_deadline
-        writes = self._writes.copy().items()
-        return {key: is_stream for key, is_stream in writes if not (is_stream and is_overdue)}
+        return any(self._writes.copy().values())
 
     def wait(self, timeout: float = math.inf) -> bool:
         """Wait for the writes that have begun, and return whether they have ended.
@@ -80,7 +68,7 @@ class RunningWrites:
             begun = {
                 key for key, is_stream in self._writes.items() if is_stopping or not is_stream
             }
-            while begun & self._awaited().keys():
+            while begun & self._writes.keys():
                 if SystemClock.monotonic() >= deadline:
                     return False
                 self._changed.wait(_POLL_S)
