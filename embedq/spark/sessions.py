@@ -168,6 +168,7 @@ def register(spark: SparkSession) -> None:
 
     from embedq.spark.datasource.provider import EmbedqDataSource  # noqa: PLC0415
 
+    spark = spark.dataSource.sparkSession  # in an isolated run, the session of that run
     set_active(spark)
     if spark not in _registered:
         if _uses_other_python(spark):

@@ -218,10 +218,7 @@ def test_cost_of_a_shared_call_does_not_grow_with_the_functions(spark, broker, m
     assert 0 < round_trips() < before + 20
 
 
-def test_isolated_run_reports_the_use_of_another_session(broker, spark, caplog):
-    from embedq.spark.consumers.scope import _warn_about_original
-
-    _warn_about_original.cache_clear()
+def test_isolated_run_refuses_the_session_of_another_run(broker, caplog):
     sessions = []
 
     def use_first(own):
@@ -232,11 +229,6 @@ def test_isolated_run_reports_the_use_of_another_session(broker, spark, caplog):
     assert (run(use_first), caplog.messages) == (["n"], [])
     with pytest.raises(JobFailed, match="session of another isolated run"):
         run(use_first)
-    sessions[:] = [spark]
-    assert run(use_first) == run(use_first) == ["n"]
-    (warning,) = [each.getMessage() for each in caplog.records if each.name == "embedq.spark"]
-    assert "job 'job0'" in warning
-    assert "getOrCreate()" in warning
 
 
 def test_setting_of_a_call_does_not_reach_the_next_by_default(broker, spark):
@@ -320,13 +312,13 @@ def test_entry_points_of_pyspark_return_the_isolated_session(broker, spark):
 @pytest.mark.parametrize("statement", [False, True], ids=["method", "statement"])
 def test_isolated_run_releases_only_its_own_cache(broker, spark, tmp_path, statement):
     (landing := tmp_path / "landing").mkdir()
-    kept = []
+    kept, other = [], spark.newSession()
 
     def count(own):
         lines = own.read.text(str(landing))
         lines.createTempView("lines")
         own.sql("CACHE TABLE lines") if statement else lines.cache()
-        kept.append(spark.range(5 + len(kept)).cache())
+        kept.append(other.range(5 + len(kept)).cache())
         return len(lines.collect())
 
     run = declare(broker, session, "isolated")

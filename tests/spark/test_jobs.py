@@ -228,14 +228,14 @@ def test_timeout_stops_only_the_handlers_streaming_query_before_the_retry(app, s
     (tmp_path / "empty").mkdir()
     idle = spark.readStream.text(str(tmp_path / "empty")).writeStream.format("noop")
     unrelated = idle.start()
-    active_at_retry = []
+    streams, active_at_retry = spark.streams, []
 
     @app.orders.consumer(spark=lambda: spark, timeout="1s")
     def handle(body: int, delivery: Delivery[int]) -> None:
         if delivery.attempt == 1:
             idle.start().awaitTermination()
         else:
-            active_at_retry.append([query.id for query in spark.streams.active])
+            active_at_retry.append([query.id for query in streams.active])
 
     try:
         app.orders.put(1)

@@ -14,7 +14,6 @@ The set of wrapped functions is closed. docs/reference/spark.md lists it.
 from __future__ import annotations
 
 import functools
-import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -32,11 +31,11 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
 from embedq.errors import UsageError
-from embedq.spark.consumers import state
+from embedq.spark.consumers import global_objects, state
 from embedq.spark.consumers.commands import Command, classify_connect, classify_jvm, classify_sql
 from embedq.spark.consumers.fence import WriteFence
 from embedq.spark.consumers.wrapping import wrap
-from embedq.spark.sessions import default_session, is_alive, is_connect
+from embedq.spark.sessions import is_alive, is_connect
 from embedq.support.imports import imported_module
 
 if TYPE_CHECKING:
@@ -87,6 +86,8 @@ class Scope:
         self.has_read_active_session = False
         #: False once the call has ended. Its threads can outlive it.
         self.is_running = True
+        #: Set in an isolated run.
+        self.redirection: global_objects.Redirection | None = None
 
     @property
     def copy(self) -> SparkSession | None:
@@ -136,6 +137,21 @@ def _python_scope() -> Scope | None:
     return scope if scope is not None and scope.is_running else None
 
 
+def _find_redirection(
+    applies: Callable[[global_objects.Redirection], bool],
+) -> global_objects.Redirection | None:
+    """Return the redirection of this thread's run, if it `applies` to an object."""
+
+    def matches(scope: Scope) -> bool:
+        run = scope.redirection
+        return run is not None and not scope.has_stopped and applies(run)
+
+    scope = _python_scope()
+    if scope is None and any(map(matches, list(_inheritable.values()))):  # saves a round trip
+        scope = current_scope()
+    return scope.redirection if scope is not None and matches(scope) else None
+
+
 def _python_fence() -> WriteFence | None:
     """Return the fence of this code. A thread that outlives its call may serve other calls."""
     scope = _CURRENT.get()
@@ -162,6 +178,11 @@ def entered(scope: Scope | None) -> Iterator[None]:
         yield
 
 
+def outside_calls() -> AbstractContextManager[None]:
+    """Hide the current scope. A sandbox runs a child job on the thread of its waiting parent."""
+    return _current(Scope(None))
+
+
 @contextmanager
 def _current(scope: Scope | None) -> Iterator[None]:
     token = _CURRENT.set(scope)
@@ -178,6 +199,8 @@ def activated(scope: Scope, session: SparkSession) -> Iterator[None]:
     for cls in (threading.Thread, threading.Timer):  # OpenTelemetry gives each its own method
         if hasattr(cls, "run"):  # otherwise a test has replaced the class
             wrap(cls, "start", _start_thread)
+    if scope.redirection is not None:
+        global_objects.install(_find_redirection)
     if is_connect(session):
         thread = type(session)._active_session  # type: ignore[attr-defined]
         before, thread.session = getattr(thread, "session", None), session
@@ -371,23 +394,13 @@ def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any
 
 
 def _query(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
-    """Report an isolated run that reads the views of another session, as in a global variable."""
+    """Refuse to read the views of another isolated run, whose session a cache can have kept."""
     scope = _python_scope()
-    if scope is not None and scope.copy in state.RUNS and session is not scope.copy:
-        if session in state.RUNS:
-            text = f"{scope.handler} has used the session of another isolated run"
-            raise UsageError(f"{text}, which has that run's views", hint=_USE_OWN_SESSION)
-        if session == default_session():
-            _warn_about_original(scope.handler)
+    is_isolated = scope is not None and scope.copy in state.RUNS
+    if scope is not None and is_isolated and session is not scope.copy and session in state.RUNS:
+        text = f"{scope.handler} has used the session of another isolated run"
+        raise UsageError(f"{text}, which has that run's views", hint=_USE_OWN_SESSION)
     return original(session, *args, **named)
-
-
-@functools.cache  # warns once
-def _warn_about_original(handler: str) -> None:
-    logging.getLogger("embedq.spark").warning(
-        "%s is isolated, but has used the original Spark session, which all calls share; %s",
-        *(handler, _USE_OWN_SESSION),
-    )
 
 
 def _to_dataframe(rdd: Any, schema: Any = None, sampleRatio: Any = None) -> Any:  # noqa: N803
