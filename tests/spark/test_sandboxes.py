@@ -1,11 +1,13 @@
 """Isolated jobs in the sandboxes of successive tests."""
 
+from functools import cache
+
 import pytest
 
 from embedq import Broker
 from embedq.spark import session
 from embedq.testing import Sandbox
-from tests.spark.handlers import declare, first_factories, views
+from tests.spark.handlers import ZONE, declare, first_factories, views
 from tests.spark.view_checks import (
     check_unchanged_views,
     check_view_that_a_shared_call_replaces,
@@ -72,10 +74,22 @@ def test_each_sandbox_has_its_own_functions_but_no_views_of_shared_calls(spark):
             assert isolated(views) == []
 
 
-def test_restart_of_a_broker_keeps_the_views_of_an_isolated_job(spark, path):
-    broker = Broker(path)
-    run = declare(broker, session, "isolated")
-    for rows in (3, 7):
-        spark.range(rows).createOrReplaceTempView("orders")
-        with broker:
-            assert run(counts) == {"orders": 3}
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_each_run_has_the_views_that_the_application_has_defined_since(spark, path, has_copy):
+    def other_factory():
+        spark.range(1).createOrReplaceTempView("lookup")
+        return spark
+
+    with Broker(path) as broker:
+        if has_copy:
+            declare(broker, lambda: session(**{ZONE: "Asia/Tokyo"}), "shared")(views)
+        factory = cache(session)
+        runs = [declare(broker, factory, None) for _ in range(2)]
+        shared = declare(broker, other_factory, "shared")
+        for rows in (3, 7):
+            spark.range(rows).createOrReplaceTempView("orders")
+            assert runs[0](counts) == {"orders": rows}
+            shared(lambda own: own.range(1).createOrReplaceTempView("staged"))
+        spark.catalog.dropTempView("orders")
+        assert "orders" not in runs[1](views)
+        assert runs[0](counts) == {}

@@ -91,13 +91,17 @@ def install(lookup: Lookup) -> None:
                 return getattr(run.session, name)
         return original(session, name)
 
+    for name in ("pyspark.sql.session", "pyspark.sql.connect.session"):
+        if (module := imported_module(name)) is not None:
+            wrap(module.SparkSession, "__getattribute__", get_member)
+    _install_in_frames(lookup)
+
+
+def _install_in_frames(lookup: Lookup) -> None:
     def replace(cls: type, *names: str) -> None:
         for name in set(names) - vars(cls).keys():
             setattr(cls, name, _FrameAttribute(name, lookup))
 
-    for name in ("pyspark.sql.session", "pyspark.sql.connect.session"):
-        if (module := imported_module(name)) is not None:
-            wrap(module.SparkSession, "__getattribute__", get_member)
     # Since Spark 4, `pyspark.sql.dataframe` has only the base class.
     for name in ("pyspark.sql.dataframe", "pyspark.sql.classic.dataframe"):
         if (module := imported_module(name)) is not None and hasattr(module.DataFrame, "_jcols"):

@@ -125,7 +125,7 @@ class SessionProvider:
     @contextmanager
     def use(self, source: SharedSession, handler: str) -> Iterator[SparkSession]:
         """Yield the session for one call of a handler."""
-        source.follow_sandbox()
+        source.follow_application()
         stack = ExitStack()
         session = stack.enter_context(
             state.isolated(source.session) if self._is_isolated else source.use()

@@ -24,13 +24,16 @@ from embedq.spark.consumers.definitions import (
     redefine,
 )
 from embedq.spark.consumers.inheritance import FactoryRecord
-from embedq.spark.sessions import default_session, is_alive, is_connect
+from embedq.spark.sessions import SESSION_LOCK, default_session, is_alive, is_connect
 from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 _log = logging.getLogger("embedq.spark")
+
+#: The sandbox, and the definitions of the application's session if they are known.
+_ApplicationState = tuple[str | None, Definitions | None]
 
 
 @dataclass
@@ -77,9 +80,9 @@ class SharedSession:
         self._has_had_calls = False
         self._common = {} if origin is None else read_definitions(session)
         self._factory_definitions: set[tuple[Key, Definition]] = set()
-        #: The definitions that an isolated copy has from its parent, and the sandbox at that time.
+        #: The definitions that an isolated copy has from its parent.
         self._copied = self.definitions() if is_isolated else None
-        self._sandbox = os.environ.get(TEST_DIRECTORY)
+        self._followed: _ApplicationState = (os.environ.get(TEST_DIRECTORY), None)
         self._checksums = self._sandbox_checksums(self._copied or {})
         #: The Connect views that shared calls have left in sandboxes.
         self._handler_checksums: dict[Key, int] = {}
@@ -90,7 +93,7 @@ class SharedSession:
         return [] if self._parent is None else [self._parent.session, *self._parent.ancestors]
 
     def _sandbox_checksums(self, views: Definitions) -> dict[Key, int]:
-        """Return the checksums of Connect views, which only `follow_sandbox` needs."""
+        """Return the checksums of Connect views, which only `follow_application` needs."""
         return connect_checksums(self.session, views) if TEST_DIRECTORY in os.environ else {}
 
     def add_factory(
@@ -106,17 +109,29 @@ class SharedSession:
         self.settings |= record.settings
         self.factories.append(record)
 
-    def follow_sandbox(self) -> None:
-        """In a new sandbox, give an isolated copy the definitions that the tests have changed."""
-        sandbox = os.environ.get(TEST_DIRECTORY)
-        if self._parent is None or sandbox == self._sandbox:
+    def follow_application(self) -> None:
+        """Give an isolated copy the definitions that code outside the calls has changed.
+
+        Connect does not reveal such a change cheaply, so its copies follow only in a new sandbox.
+        """
+        if self._parent is not None and self._application_state() != self._followed:
+            with SESSION_LOCK:  # the definitions of a running factory are not yet known as its own
+                self._follow(self._application_state())
+
+    def _application_state(self) -> _ApplicationState:
+        """Return a value that changes with the sandbox and the definitions of the application."""
+        is_watched = self._copied is not None and not is_connect(self.session)
+        return os.environ.get(TEST_DIRECTORY), self.root.definitions() if is_watched else None
+
+    def _follow(self, latest: _ApplicationState) -> None:
+        if self._parent is None or latest == self._followed:
             return
-        self._parent.follow_sandbox()
+        self._parent._follow(latest)  # noqa: SLF001
         with self._lock:
             self._exchange_definitions()
-            if self._copied is not None and sandbox != self._sandbox:
+            if self._copied is not None:
                 self._copied = self._update_definitions(self._parent, self._copied)
-            self._sandbox = sandbox
+            self._followed = latest
 
     def _update_definitions(self, parent: SharedSession, before: Definitions) -> Definitions:
         """Repeat the parent's changes, except those of factories, and return its definitions."""
