@@ -6,7 +6,7 @@ they behave as before. Python does not record which call has started a thread or
 function to a thread pool, so those methods are wrapped as well. The wrappers also pass each
 command to the `WriteFence` of its call.
 
-The set of wrapped functions is closed. docs/reference/spark.md lists it.
+The set of wrapped functions is closed. docs/internals/platforms.md lists it.
 """
 
 # ruff: noqa: ANN401, PLC0415, SLF001
