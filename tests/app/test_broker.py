@@ -77,7 +77,7 @@ def test_consumers_run_between_start_and_stop(path: Path) -> None:
 
     with broker:
         orders.put("one")
-        wait_until(lambda: len(seen) == 2)
+        broker.join(60)  # A new group would receive a message that is not settled.
 
         @orders.consumer(group="late")
         def late(body: object) -> None:

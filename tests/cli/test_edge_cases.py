@@ -8,6 +8,7 @@ import sys
 import click
 import pytest
 
+from embedq import Broker
 from embedq.cli.program import COMMANDS, LazyGroup, program
 from embedq.net import auth
 from tests import processes
@@ -35,6 +36,11 @@ ARGUMENTS = {
     "history": (["q"], ["q", "--period", "year"]),
     "redaction list": ([], ["--what"]),
     "redaction clear": ([], ["--what"]),
+    "streams list": ([], ["--what"]),
+    "streams pause": (["totals"], ["nobody"]),
+    "streams resume": (["totals"], ["nobody"]),
+    "streams restart": (["totals"], [""]),
+    "streams remove": (["totals"], ["nobody"]),
     "help": (["put"], ["nothing"]),
     "doctor": ([], ["--what"]),
     "check": ([], ["--what"]),
@@ -74,6 +80,9 @@ def test_with_json_all_output_is_json_and_so_is_every_error(embedq, command):
     letter = embedq.json("dead", "list", "q")["letters"][0]["id"]
     if command == "users remove":
         auth.change_user(embedq.db.parent / "users", "anna", b"x")
+    if command.startswith("streams "):
+        with Broker(embedq.db) as broker:
+            broker.backend.admin.stream_declare("totals")
     if command == "import":
         embedq.ok("export", *ARGUMENTS["export"][0])
     good, bad = ARGUMENTS[command]

@@ -47,6 +47,7 @@ READS = {
     "jobs stats": "mail",
     "jobs stats mail": "COUNT",
     "schedules list": "nightly",
+    "streams list": "totals",
     "workers": "running",
     "stats": "orders",
     "queues": "orders",
@@ -84,6 +85,10 @@ WRITES = {
     "schedules pause weekly": "paused",
     "schedules resume weekly": "weekly",
     "schedules remove weekly": "removed",
+    "streams pause totals": "paused",
+    "streams resume totals": "resumed",
+    "streams restart totals": "restarted",
+    "streams remove totals": "removed",
     "redaction clear": "deleted",
     "keys rotate": "rotated",
 }
