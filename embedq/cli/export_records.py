@@ -17,6 +17,8 @@ from embedq.limits import LIMITS
 from embedq.message import Draft, ErrorInfo, draft
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import CONTENT_TYPES, TEXT
+from embedq.storage.read.exported_journals import Journal
+from embedq.storage.read.journal import StoredCode, WorkflowState
 
 T = TypeVar("T")
 
@@ -24,10 +26,15 @@ T = TypeVar("T")
 DEDUP_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
 _KINDS: Final = {name: kind for kind, name in CONTENT_TYPES.items()} | {"text/plain": TEXT}
 _CORRECT: Final = "correct or remove the record"
+#: The exports of releases up to 0.10.0 do not say whether a job had started.
+_LOST_JOURNAL: Final = Journal(0, WorkflowState(code=StoredCode(is_journal_lost=True)))
 
 
 class Record(NamedTuple):
-    """One exported message. `letter` is set if it is a dead letter."""
+    """One exported message. `letter` is set if it is a dead letter.
+
+    A started job has a `journal`, and `relatives` that must be imported together with it.
+    """
 
     id: str
     queue: str
@@ -36,15 +43,30 @@ class Record(NamedTuple):
     is_job: bool
     settled: bool
     redacted: bool
+    journal: Journal | None
+    relatives: list[Record]
+
+    @property
+    def size(self) -> int:
+        """The approximate number of bytes to store."""
+        journal = 0 if self.journal is None else len(msgspec.msgpack.encode(self.journal))
+        return len(self.message.body) + journal + sum(each.size for each in self.relatives)
 
 
-def parse_record(fields: Mapping[str, Any], scope: str, now: int) -> Record:
+class _Relatives(msgspec.Struct):
+    relatives: list[dict[str, Any]] = []
+
+
+def parse_record(
+    fields: Mapping[str, Any], replacement: str | None, scope: str, now: int
+) -> Record:
     """Convert the fields of a record. Raises InvalidPayload or another UsageError.
 
-    The dedup key identifies the record by `scope`, its id, its body and, for a dead letter, its
-    group. It does not depend on the format or on the position in the file.
+    `replacement` is a queue to use instead of the record's own. The dedup key identifies the
+    record by `scope`, its id, its body and, for a dead letter, its group. It does not depend on
+    the format or on the position in the file.
     """
-    id_, queue = _required(fields, "id", str), _required(fields, "queue", str)
+    id_, queue = _required(fields, "id", str), replacement or _required(fields, "queue", str)
     check_queue_name(queue)
     body, headers = _body(fields), _headers(fields)
     is_dead = bool(fields.get("reason") or fields.get("died_at"))
@@ -62,15 +84,43 @@ def parse_record(fields: Mapping[str, Any], scope: str, now: int) -> Record:
         max_attempts=_optional(fields, "max_attempts", int),
     )
     is_job = _optional(fields, "is_job", bool)
+    is_job = _is_call(body) if is_job is None else is_job
+    settled = bool(_optional(fields, "settled", bool))
+    journal, relatives = _journal(fields) if is_job and not settled else (None, [])
     return Record(
         id_,
         queue,
         message,
         _letter(fields, message, group, _key(scope, id_, body), now) if is_dead else None,
-        is_job=_is_call(body) if is_job is None else is_job,
-        settled=bool(_optional(fields, "settled", bool)),
+        is_job=is_job,
+        settled=settled,
         redacted=bool(_optional(fields, "redacted", bool)),
+        journal=journal,
+        relatives=[
+            parse_record(each | {"settled": False}, replacement, scope, now) for each in relatives
+        ],
     )
+
+
+def _journal(fields: Mapping[str, Any]) -> tuple[Journal | None, list[dict[str, Any]]]:
+    """Return the journal of a job, and the fields of its relatives."""
+    if "journal" not in fields:
+        return _LOST_JOURNAL, []
+    value = fields["journal"]
+    try:
+        if isinstance(value, str):
+            value = msgspec.json.decode(value.strip() or "null")
+        if value is None:
+            return None, []
+        relatives = msgspec.convert(value, _Relatives).relatives
+        if not all(each.get("is_job") and each.get("journal") for each in relatives):
+            raise ValueError("a relative has no journal")  # noqa: TRY301
+        return msgspec.convert(value, Journal), relatives
+    except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+        raise InvalidPayload(
+            f"journal must be the value that `embedq export` wrote: {error}",
+            hint="export the job again; a spreadsheet cuts off long cells",
+        ) from None
 
 
 def _key(*identity: object) -> str:

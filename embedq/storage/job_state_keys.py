@@ -11,6 +11,7 @@ NOTE_PREFIX: Final = "\x1c"
 WARNING_PREFIX: Final = "\x1d"
 _SUSPENSION_PREFIX: Final = "\x1e"
 DECODED_PREFIX: Final = "\x1f"
+_START_PREFIX: Final = f"{NOTE_PREFIX}started "
 #: The key which records that a run's timers have expired in another order than in a replay.
 REORDERED_TIMERS: Final = f"{NOTE_PREFIX}reordered"
 #: The start of the warning of a job that cannot get a Spark session. The error follows.
@@ -34,7 +35,7 @@ def accepted(problem: str) -> str:
 
 def start_marker(seq: int) -> str:
     """Return the key for the id of the run that has started a job with `at_most_once`."""
-    return f"{NOTE_PREFIX}started {seq}"
+    return f"{_START_PREFIX}{seq}"
 
 
 def warning(text: str) -> str:
@@ -45,6 +46,11 @@ def warning(text: str) -> str:
 def suspension(seq: int) -> str:
     """Return the key for the attempt in which a suspended job resumes."""
     return f"{_SUSPENSION_PREFIX}{seq}"
+
+
+def has_seq(key: str) -> bool:
+    """Return whether a key contains a seq, which is valid only in its own database."""
+    return key.startswith((_START_PREFIX, _SUSPENSION_PREFIX))
 
 
 def decoded(signal: str) -> str:

@@ -295,6 +295,8 @@ for suffix in ("jsonl", "csv", "sqlite"):
         target = replace(copy, db=tmp_path / f"{suffix}.db")
         target.ok("import", f"old.{suffix}")
         target.ok("import", f"dead.{suffix}")
-        assert records(target, without=["put_at"]) == records(embedq, without=["put_at"])
+        changed = ["put_at", "journal"]
+        assert records(target, without=changed) == records(embedq, without=changed)
+        assert records(target, "add")[0]["journal"]["state"]["code"] == {"is_journal_lost": True}
         assert records(target, "--dead") == records(embedq, "--dead")
         assert [job["name"] for job in target.json("jobs", "list")["jobs"]] == ["add"]

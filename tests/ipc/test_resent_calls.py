@@ -7,7 +7,7 @@ import pytest
 from embedq.broker import idempotence, purge
 from embedq.broker.dispositions import Nack
 from embedq.broker.idempotence import RequestLog
-from embedq.broker.imported import ImportedLetter
+from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.broker.jobs import run_now
 from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.broker.limits.options import DeliveryLimit
@@ -18,6 +18,7 @@ from embedq.ipc.rpc import RECORDED_METHODS, method_specs
 from embedq.lifecycle import Reason
 from embedq.message import Draft
 from embedq.storage.ops import decode_put_results
+from embedq.storage.read.exported_journals import Journal
 from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines
 from embedq.storage.read.jobs import JobProgress
@@ -229,6 +230,7 @@ KEYED = {
     ),
     "feed_commit": lambda r: [*offset_group(r), r.put()],
     "import_dead_letters": lambda _: ["orders", [LETTER]],
+    "import_jobs": lambda _: [[Family([ImportedJob("orders", None, LETTER, Journal(1))])]],
     "job_cancel": lambda r: [r.delayed_job(), False],
     "job_cancel_with_cleanup": lambda r: [r.running_job()[1]],
     "job_save_late_step": lambda r: [failed_attempt(r), 1, "step", b"1"],

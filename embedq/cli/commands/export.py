@@ -20,18 +20,18 @@ import msgspec
 from embedq.access.records import ATTEMPT_MASK, StoredQueue
 from embedq.access.view import StoreView
 from embedq.broker.backend import QueueHandle
-from embedq.broker.dead_letters import decode_attempts, period_ms
+from embedq.broker.dead_letters import period_ms
 from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
 from embedq.cli.export_input import needs_apostrophe
-from embedq.cli.formatting import iso, json_message, pluralize, stored_headers
+from embedq.cli.export_output import RecordBuilder, error_fields
+from embedq.cli.formatting import iso, pluralize
 from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.values import UserPath, parse_period
 from embedq.clock import SystemClock
 from embedq.errors import InvalidOption
 from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
-from embedq.payload import content_type
 from embedq.platform.files import open_descriptor
 from embedq.platform.retry import remove_file, replace_file
 from embedq.platform.shell import is_terminal
@@ -106,7 +106,7 @@ def export(
     This is read-only and can run while the database is in use. The output file appears only when
     it is complete. In CSV, text that a spreadsheet would run as a formula gets a leading
     apostrophe. An SQLite file has one table: messages, dead_letters or history. `embedq import`
-    restores messages and dead letters.
+    restores messages and dead letters, and started jobs with their journals.
 
     \b
     Examples:
@@ -186,9 +186,9 @@ class _Dataset(NamedTuple):
 
 
 def _messages(
-    view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, _: Redactor
+    view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, redact: Redactor
 ) -> Iterator[Record]:
-    is_job = queue.name in view.job_queues()
+    records = RecordBuilder(view, queue, redact)
     offset_groups = [g.id for g in view.queue(queue.name).groups if g.hold_ms is not None]
     settled: dict[int, bool] = {}
     for message in view.iter_messages(queue.id):
@@ -196,48 +196,17 @@ def _messages(
             continue
         if message.seq not in settled:
             settled = view.settled_from(queue.id, message.seq, offset_groups)
-        yield {
-            **json_message(view.ids, queue.name, message),
-            "max_attempts": message.max_attempts,
-            "is_job": is_job,
-            "settled": settled.get(message.seq, False),
-        }
+        if record := records.build(message, is_settled=settled.get(message.seq, False)):
+            yield record
 
 
 def _dead_letters(
     view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, redact: Redactor
 ) -> Iterator[Record]:
-    groups = {group.id: group.name for group in view.catalogue()[1]}
-    is_job = queue.name in view.job_queues()
+    records = RecordBuilder(view, queue, redact)
     for row in view.iter_dead_letters(queue.id):
-        if not period.includes(row.died):
-            continue
-        attempts = decode_attempts(row)
-        headers = stored_headers(row.headers)
-        visible = headers and redact.headers(headers)
-        hide = redact.for_body(row.body)
-        yield {
-            "id": view.ids.encode(row.seq),
-            "seq": row.seq,
-            "number": row.id,
-            "queue": queue.name,
-            "group": groups.get(row.group),
-            "reason": row.reason,
-            "detail": hide(row.detail),
-            "put_at": iso(row.put_at),
-            "died_at": iso(row.died),
-            "moved_by": row.moved_by,
-            "attempts": attempts[-1].attempt if attempts else 0,
-            **_error_fields(attempts[-1].error if attempts else None, hide),
-            "priority": row.priority,
-            "ordering_key": row.key,
-            "headers": visible,
-            "content_type": content_type(row.kind),
-            **output.json_body(row.body),
-            "max_attempts": row.max_attempts,
-            "is_job": is_job,
-            "redacted": visible != headers,
-        }
+        if period.includes(row.died) and (record := records.build(row)):
+            yield record
 
 
 def _history(
@@ -259,29 +228,22 @@ def _history(
                 "ended_at": iso(row.ended),
                 "duration_ms": row.ended - row.started,
                 "worker": row.worker,
-                **_error_fields(ErrorInfo.decode(row.error) if row.error else None, hide),
+                **error_fields(ErrorInfo.decode(row.error) if row.error else None, hide),
             }
-
-
-def _error_fields(error: ErrorInfo | None, redact: Redactor) -> Record:
-    return {
-        "error_type": error and error.type,
-        "error_message": error and redact(error.message),
-        "traceback": error and redact(error.traceback),
-    }
 
 
 _MESSAGES: Final = _Dataset(
     "messages",
     "message",
-    f"id seq queue put_at available_at expires_at {_BODY_COLUMNS} settled".split(),
+    f"id seq queue put_at available_at expires_at {_BODY_COLUMNS} settled redacted "
+    "journal".split(),
     _messages,
 )
 _DEAD_LETTERS: Final = _Dataset(
     "dead_letters",
     "dead letter",
     "id seq number queue group reason detail put_at died_at moved_by attempts "
-    f"{_ERROR_COLUMNS} {_BODY_COLUMNS} redacted".split(),
+    f"{_ERROR_COLUMNS} {_BODY_COLUMNS} redacted journal".split(),
     _dead_letters,
 )
 _HISTORY: Final = _Dataset(

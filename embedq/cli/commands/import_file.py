@@ -6,12 +6,13 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import groupby
+from itertools import compress, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.export_input import LINE_BYTES, ExportFile
@@ -26,7 +27,6 @@ from embedq.names import check_queue_name
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend, QueueHandle
-    from embedq.broker.imported import ImportedLetter
 
 _CONTINUE: Final = "run the same command again to continue without duplicates"
 
@@ -38,7 +38,7 @@ _CONTINUE: Final = "run the same command again to continue without duplicates"
     "--include-settled", is_flag=True, help="Also import retained messages that were processed."
 )
 @click.option(
-    "--allow-redacted", is_flag=True, help="Import dead letters whose headers were redacted."
+    "--allow-redacted", is_flag=True, help="Import records with redacted headers or journals."
 )
 @click.option(
     "--dedup-scope",
@@ -63,6 +63,7 @@ def import_file(common: GlobalOptions, /, file: str, **options: Any) -> None:  #
     FILE is JSON Lines, CSV or SQLite, or "-" for standard input. Queues and the database are
     created if needed. Messages keep their bodies, headers, priorities, ordering keys, attempt
     limits, due times and expiry times, and get new ids. Dead letters remain dead letters.
+    A started job keeps its journal, and is imported together with its unfinished children.
 
     The import stops at the first invalid record. Records that were imported in the last seven
     days are skipped, so the same command continues after an error or a kill.
@@ -116,6 +117,8 @@ class _Importer:
         self._options = options
         self._counts: Counter[str] = Counter()
         self._job_queues: set[str] = set()
+        #: The dedup keys of the stored relatives whose own records have not been read yet.
+        self._relatives: dict[str | None, bool] = {}
 
     def run(self) -> Counter[str]:
         """Import the file and count the records by outcome."""
@@ -155,8 +158,12 @@ class _Importer:
         try:
             for item in self._source.records():
                 if item is not None:
-                    batch.append(self._parse(*item))
-                    size += len(batch[-1].message.body)
+                    record = self._parse(*item)
+                    if batch and size + record.size > BATCH_BYTES:
+                        yield batch, False
+                        batch, size = [], 0
+                    batch.append(record)
+                    size += record.size
                 if item is None or len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
                     yield batch, item is None
                     batch, size = [], 0
@@ -167,13 +174,12 @@ class _Importer:
 
     def _parse(self, number: int, fields: dict[str, Any]) -> Record:
         options = self._options
-        if options["queue"] is not None:
-            fields["queue"] = options["queue"]
+        now = int(SystemClock().time() * 1000)
         try:
-            record = parse_record(fields, options["dedup_scope"], int(SystemClock().time() * 1000))
+            record = parse_record(fields, options["queue"], options["dedup_scope"], now)
             if record.redacted and not options["allow_redacted"]:
                 raise InvalidPayload(  # gets the line number below
-                    "the export has redacted the headers of this dead letter",
+                    "the export has redacted the headers or the journal of this record",
                     hint="export it again with --no-redact, or pass --allow-redacted",
                 )
         except EmbedqError as error:
@@ -186,40 +192,79 @@ class _Importer:
         self._counts["settled"] += len(batch) - len(wanted)
         # Order matters only within a queue, so each queue needs only one commit per batch.
         wanted.sort(key=lambda record: record.queue)
-        for name, group in groupby(wanted, lambda record: record.queue):
-            records = list(group)
-            queue = backend.declare(name, {})
-            if name not in self._job_queues and any(record.is_job for record in records):
-                backend.admin.job_register(name)
-                self._job_queues.add(name)
+        runs = groupby(wanted, lambda record: (record.queue, record.journal is not None))
+        for (name, has_journals), run in runs:
+            records = [each for each in run if not self._was_brought_along(each)]
+            queue = self._declare(backend, name, is_job=any(each.is_job for each in records))
             new = [each for each in records if not self._is_stored(backend, queue, each)]
             self._counts["duplicates"] += len(records) - len(new)
-            self._put(backend, queue, [each for each in new if each.letter is None])
-            if letters := [each.letter for each in new if each.letter is not None]:
+            known = {None, *(each.name for each in queue.groups)}
+            letters = [each.letter for each in new if each.letter is not None]
+            if has_journals:
+                self._add_jobs(backend, queue, new)
+            else:
+                self._put(backend, queue, [each for each in new if each.letter is None])
                 self._add_letters(backend, queue, letters)
+            self._report_new_groups(queue.name, known, letters)
+
+    def _declare(self, backend: Backend, name: str, *, is_job: bool) -> QueueHandle:
+        queue: QueueHandle = backend.declare(name, {})
+        if is_job and name not in self._job_queues:
+            backend.admin.job_register(name)
+            self._job_queues.add(name)
+        return queue
+
+    def _was_brought_along(self, record: Record) -> bool:
+        """Return whether this import has already stored and counted a record as a relative."""
+        return self._relatives.pop(record.message.dedup_key, False)
+
+    def _add_jobs(self, backend: Backend, queue: QueueHandle, records: list[Record]) -> None:
+        for part in _parts(queue, records):
+            members = [self._members(backend, record) for record in part]
+            families = [Family(list(map(_job, new)), existing) for new, existing in members]
+            for (new, _), stored in zip(members, backend.admin.import_jobs(families), strict=True):
+                if not (stored[0] or self._was_brought_along(new[0])):
+                    self._counts["duplicates"] += 1
+                for record in compress(new, stored):
+                    self._counts["messages" if record.letter is None else "dead_letters"] += 1
+                    if record is not new[0]:
+                        self._relatives[record.message.dedup_key] = True
+
+    def _members(self, backend: Backend, record: Record) -> tuple[list[Record], list[int]]:
+        """Return a job with the relatives to import, and the seqs of those in their origin."""
+        new, existing = [record], []
+        names = dict.fromkeys(each.queue for each in record.relatives)
+        queues = {name: self._declare(backend, name, is_job=True) for name in names}
+        for each in record.relatives:
+            if self._is_stored(backend, queues[each.queue], each):
+                existing.append(backend.ids.decode(each.id))
+            else:
+                new.append(each)
+        return new, existing
 
     def _add_letters(
         self, backend: Backend, queue: QueueHandle, letters: list[ImportedLetter]
     ) -> None:
-        known = {None, *(each.name for each in queue.groups)}
-        added = backend.admin.import_dead_letters(queue.name, letters)
-        self._counts.update(dead_letters=added, duplicates=len(letters) - added)
+        if letters:
+            added = backend.admin.import_dead_letters(queue.name, letters)
+            self._counts.update(dead_letters=added, duplicates=len(letters) - added)
+
+    def _report_new_groups(
+        self, queue: str, known: set[str | None], letters: list[ImportedLetter]
+    ) -> None:
         for group in sorted({str(each.group) for each in letters if each.group not in known}):
             if group != "default" or len(known) > 1:
                 output.note(
-                    f"warning: created group {group!r} in queue {queue.name!r} for its dead "
+                    f"warning: created group {group!r} in queue {queue!r} for its dead "
                     "letters. Every message is now kept until this group has consumed it.\n"
-                    f"hint: if no consumer uses it, run {delete_group_command(queue.name, group)}",
+                    f"hint: if no consumer uses it, run {delete_group_command(queue, group)}",
                     as_json=self._common.json,
                     keep="\n",
                 )
 
     def _put(self, backend: Backend, queue: QueueHandle, records: list[Record]) -> None:
-        drafts = [record.message for record in records]
-        # Fill a bounded queue as far as possible. Do not wait, because there may be no consumer.
-        parts = [drafts] if queue.policy.max_length is None else [[each] for each in drafts]
-        for part in filter(None, parts):
-            receipts = backend.put_drafts(queue, part, 0.0)
+        for part in _parts(queue, records):
+            receipts = backend.put_drafts(queue, [record.message for record in part], 0.0)
             self._counts.update(
                 "duplicates" if each.duplicate else "messages" for each in receipts
             )
@@ -237,3 +282,16 @@ class _Importer:
         groups = backend.admin.info(queue.name).groups
         own = (group.id for group in groups if group.name == record.letter.group)
         return any(backend.admin.dead_letter(seq, group) for group in own)
+
+
+def _parts(queue: QueueHandle, records: list[Record]) -> list[list[Record]]:
+    """Fill a bounded queue as far as possible. Do not wait, because there may be no consumer."""
+    if queue.policy.max_length is None:
+        return [records] if records else []
+    return [[each] for each in records]
+
+
+def _job(record: Record) -> ImportedJob:
+    assert record.journal is not None  # noqa: S101  # `parse_record` checks the relatives
+    content = record.message if record.letter is None else None
+    return ImportedJob(record.queue, content, record.letter, record.journal)

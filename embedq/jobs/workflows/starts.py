@@ -34,6 +34,15 @@ def _note_code(waits: Waits, caller: Caller) -> bool:
     return code.note(caller.frames + caller.outer_frames)
 
 
+def _lost_journal(name: str) -> UsageError:
+    return UsageError(
+        f"the job was imported from a file that has no journals, such as an export of 0.10.0, so "
+        f"its step or wait {name!r} may have finished before and could repeat an effect",
+        hint="export its original database again; to run the job from its beginning instead, "
+        "redrive it with --accept-changes",
+    )
+
+
 class Start:
     """A step or wait that the caller starts. The caller's journal must be loaded."""
 
@@ -42,6 +51,8 @@ class Start:
     ) -> None:
         self._waits, self._name, self._enclosing = waits, name, enclosing
         journal = waits.journal
+        if journal.state.code.is_journal_lost:
+            waits.refuse(_lost_journal(name))
         caller = journal.callers.current()
         self._is_thread = caller.is_thread
         if not is_sleep:

@@ -292,22 +292,23 @@ class NewDeadLetter(NamedTuple):
 
 
 class AddDeadLetters(Op, msgspec.Struct):
-    """Store dead letters, unless their dedup key is held. Result: `added`.
+    """Store dead letters, unless their dedup key is held.
 
-    The letters of one message get the same new seq.
+    The letters of one message get the same new seq. Result: `seqs` and `stored`, as for `PutRows`.
     """
 
     queue: int
     now: int
     letters: list[NewDeadLetter]
-    added: int = 0
+    seqs: list[int] = []
+    stored: list[int] = []
 
     def execute(self, tx: Transaction) -> None:
-        self.added = 0
-        for row, group, put_at, *failure, origin_key in self.letters:
-            key = (self.queue, row.dedup_key)
-            is_known = tx.execute(DEDUP_FIND, (*key, self.now)).fetchone()
-            if is_known or self.queue not in tx.catalogue.queues:
+        self.seqs, self.stored = [], []
+        for position, (row, group, put_at, *failure, origin_key) in enumerate(self.letters):
+            known = tx.execute(DEDUP_FIND, (self.queue, row.dedup_key, self.now)).fetchone()
+            if known or self.queue not in tx.catalogue.queues:
+                self.seqs.append(known[0] if known else 0)
                 continue
             seq = self._shared_seq(tx, origin_key, group) or tx.take_seqs(1)
             for name in filter(None, (row.dedup_key, origin_key)):
@@ -315,7 +316,8 @@ class AddDeadLetters(Op, msgspec.Struct):
             options = (row.priority, row.key, row.max_attempts, row.headers, row.body)
             values = (seq, group, self.queue, *failure, put_at, row.kind, row.crc, *options)
             tx.execute(DEAD_ADD, values)
-            self.added += 1
+            self.seqs.append(seq)
+            self.stored.append(position)
 
     def _shared_seq(self, tx: Transaction, origin_key: str | None, group: int) -> int | None:
         """Return the seq of the letters that other groups have of the same message."""

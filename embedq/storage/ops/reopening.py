@@ -88,6 +88,8 @@ def redrive_journal(
     With `accepts_changes`, the journal no longer has the digests of the code that wrote it.
     """
     if not journal.has_entries(db, seq):
+        if accepts_changes and journal.get_state(db, seq).code.is_journal_lost:
+            set_state(db, seq, "code", None)
         # The job has nothing to compensate, so the redrive withdraws a pending cancellation.
         db.execute(
             "UPDATE job_state SET cleanup=NULL "

@@ -96,6 +96,8 @@ class StoredCode(msgspec.Struct, frozen=True, omit_defaults=True):
     unfinished: dict[str, str | bool] = {}
     #: The finished entries that the code no longer leads to.
     skipped: list[str] = []
+    #: Whether the job is from an export without journals, so that its steps may have run.
+    is_journal_lost: bool = False
 
 
 class Cause(msgspec.Struct, frozen=True):
