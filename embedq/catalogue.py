@@ -151,13 +151,6 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         "queue {queue!r} is full: its {count} oldest messages were dropped",
         "a full queue with `when_full='drop_oldest'` dropped messages",
     ),
-    "default_bound_reached": _spec(
-        WARNING,
-        "queue max_length",
-        "queue {queue!r} has reached its protocol's default limit of {max_length} messages and "
-        "drops the oldest; to keep them, declare it with broker.queue()",
-        "the first `dropped` event of a queue whose limit is a network protocol's default",
-    ),
     "purged": _spec(
         INFO,
         "queue group what count",
@@ -435,7 +428,6 @@ FIELDS: Final[Mapping[str, str]] = {
     "attempt": "attempt number, starting at 1",
     "crashes": "worker and host crashes during this message",
     "count": "number of messages, files or clients",
-    "max_length": "the queue's maximum number of unsettled messages",
     "upto": "last affected sequence number",
     "sink": "the Spark `sinkId`",
     "error": "exception type and message, or a worker's traceback",

@@ -223,8 +223,8 @@ class QueuePolicy(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         dedup_window_ms: How long a dedup key is remembered.
         max_length: Maximum number of messages, or None for unlimited.
         when_full: What a put does at `max_length`: "block", "reject" or "drop_oldest".
-        protocol_defaults: Whether these are the defaults of the network protocol that created
-            the queue. Any other declaration discards them.
+        protocol_defaults: Whether these settings are from the options of the listener that
+            created the queue. Any other declaration discards them.
     """
 
     max_attempts: int = _DefaultLimit.ATTEMPTS.value

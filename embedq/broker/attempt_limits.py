@@ -6,17 +6,13 @@ of a group's consumers, and stores the result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Final, Protocol
+from collections.abc import Mapping
+from typing import Protocol
 
 import msgspec
 
 from embedq.broker.jobs.calls import job_name
 from embedq.policy import QueuePolicy
-
-_QUEUE_DEFAULT: Final = QueuePolicy().max_attempts
-#: The lowest result of `message.default_attempts`, other than unlimited.
-_LOWEST_PROTOCOL_DEFAULT: Final = 4
 
 #: Attempt limits by job name. None selects the queue's limit.
 JobLimits = Mapping[str, int | None]
@@ -30,7 +26,7 @@ class _Queue(Protocol):
 class AttemptLimits:
     """The base of the host's and the clients' groups. A limit of 0 means unlimited."""
 
-    __slots__ = ("_lowest_job_limit", "job_attempts", "max_attempts_override", "protocol_default")
+    __slots__ = ("_lowest_job_limit", "job_attempts", "max_attempts_override")
 
     queue: _Queue
 
@@ -39,8 +35,6 @@ class AttemptLimits:
         self.max_attempts_override: int | None = None
         self.job_attempts: JobLimits = {}
         self._lowest_job_limit = 0
-        #: Returns the protocol's limit for the message with a seq, if any. The host sets it.
-        self.protocol_default: Callable[[int], int | None] = lambda _: None
 
     def set_job_attempts(self, limits: JobLimits) -> None:
         """Replace the limits by job name."""
@@ -49,7 +43,7 @@ class AttemptLimits:
 
     @property
     def max_attempts(self) -> int:
-        """The limit of a message that is not a call of a known job and has no protocol default."""
+        """The limit of a message that is not a call of a known job."""
         override = self.max_attempts_override
         return self.queue.policy.max_attempts if override is None else override
 
@@ -57,8 +51,6 @@ class AttemptLimits:
     def lowest_max_attempts(self) -> int:
         """A lower bound of `max_attempts_for`, which saves reading and parsing bodies."""
         override, of_queue = self.max_attempts_override, self.queue.policy.max_attempts
-        if of_queue == _QUEUE_DEFAULT:
-            of_queue = _LOWEST_PROTOCOL_DEFAULT
         if not self.job_attempts:
             return of_queue if override is None else override
         return min(filter(None, (override, of_queue, self._lowest_job_limit)), default=0)
@@ -68,8 +60,6 @@ class AttemptLimits:
         limit = self.max_attempts_override
         if self.job_attempts:
             limit = self.job_attempts.get(job_name(body or self._read_body(seq)), limit)
-        if limit is None:
-            limit = self.protocol_default(seq)
         return self.queue.policy.max_attempts if limit is None else limit
 
     def _read_body(self, seq: int) -> bytes:  # noqa: ARG002

@@ -11,10 +11,6 @@ import msgspec
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS, Limits
 from embedq.message import (
-    FOUR_ATTEMPTS_BY_DEFAULT,
-    FOUR_ATTEMPTS_HEADERS,
-    UNLIMITED_BY_DEFAULT,
-    UNLIMITED_HEADERS,
     Draft,
 )
 from embedq.storage.rows import Row
@@ -37,14 +33,7 @@ def checksum(headers: bytes | None, body: bytes) -> int:
 
 def row_from_draft(draft: Draft, now: int) -> Row:
     """Return the storage row for a draft that is put at `now` (ms)."""
-    headers = None
-    if (given := draft.headers) is not None:
-        if given is UNLIMITED_BY_DEFAULT:
-            headers = UNLIMITED_HEADERS
-        elif given is FOUR_ATTEMPTS_BY_DEFAULT:
-            headers = FOUR_ATTEMPTS_HEADERS
-        else:
-            headers = _encode_headers(dict(given))
+    headers = None if draft.headers is None else _encode_headers(dict(draft.headers))
     until = 0 if draft.dedup_key is None else now + draft.dedup_window_ms
     due = draft.available_at_ms
     values = (

@@ -27,8 +27,6 @@ from embedq.storage.writer import Task
 
 #: The `QueuePolicy` fields whose defaults can be changed.
 SETTINGS: Final = frozenset({"max_crashes", "lease_ms", "dedup_window_ms"})
-#: A queue's own `max_attempts` also replaces the default limit of a protocol.
-_PINNABLE: Final = SETTINGS | {"max_attempts"}
 
 
 def load_defaults(store: Store) -> QueueDefaults:
@@ -60,7 +58,7 @@ def declare(engine: Core, name: str, changes: Mapping[str, object]) -> QueueStat
     """Like `declare_queue`, but also pin the given settings that equal their default."""
     is_applied = current_call.get().record is not None and name in engine.queues
     queue = declare_queue(engine, name, {} if is_applied else changes)
-    given = frozenset(() if changes.get("protocol_defaults") else _PINNABLE & changes.keys())
+    given = SETTINGS.intersection(changes)
     if any(engine.queue_defaults.applies(queue.id, queue.policy, each) for each in given):
         engine.writer.run(_UpdateTask(engine, {}, {queue.id: given}))
     return queue
@@ -84,7 +82,7 @@ class _UpdateTask(Task):
         old, pinned = self._engine.queue_defaults, {}
         self._ops: list[DeclareQueue] = []
         for queue in self._engine.queues.values():
-            own = {each for each in _PINNABLE if not old.applies(queue.id, queue.policy, each)}
+            own = {each for each in SETTINGS if not old.applies(queue.id, queue.policy, each)}
             own |= self._pins.get(queue.id, frozenset())
             if own:
                 pinned[queue.id] = frozenset(own)

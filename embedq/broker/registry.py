@@ -17,7 +17,6 @@ from embedq.errors import (
     StoreFull,
     short_repr,
 )
-from embedq.message import default_attempts
 from embedq.names import check_group_name, check_queue_name
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import DeclareGroup, DeclareQueue, MarkJobQueue, Op, Pause
@@ -114,17 +113,7 @@ def add_group(engine: Core, queue: QueueState, row: GroupRow, use: GroupUse) -> 
     """Add a stored group to its queue in memory."""
     group = GroupState(row, queue, engine.store, engine.limits.head_max)
     group.use = use
-    group.protocol_default = partial(_protocol_default, engine, group)
     queue.groups.append(group)
-
-
-def _protocol_default(engine: Core, group: GroupState, seq: int) -> int | None:
-    """Return the default limit of a message's protocol, unless its queue has its own limit."""
-    if not engine.queue_defaults.applies(group.queue.id, group.queue.policy, "max_attempts"):
-        return None
-    held = getattr(group.leases.get(seq), "message", None)
-    found = engine.store.messages([seq]) if held is None else [held]
-    return default_attempts(found[0].headers) if found else None
 
 
 def load_queues(engine: Core) -> dict[str, QueueState]:

@@ -21,7 +21,7 @@ from embedq.broker.state import Lease
 from embedq.broker.successors import KeyHead
 from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
 from embedq.headers import decode_headers
-from embedq.message import ErrorInfo, default_attempts
+from embedq.message import ErrorInfo
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import WaitBudget
 
@@ -167,9 +167,7 @@ class Delivery:
 
     def forget_content(self) -> None:
         """Drop the body and headers to save memory. The delivery can still be settled."""
-        message = self.lease.message
-        flag = None if default_attempts(message.headers) is None else message.headers
-        self.lease.message = message._replace(body=b"", headers=flag)
+        self.lease.message = self.lease.message._replace(body=b"", headers=None)
 
     def detach(self) -> None:
         """Remove the delivery from its holder and subscription, freeing their capacity."""

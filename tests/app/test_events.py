@@ -142,13 +142,6 @@ def drop(scenario: Scenario) -> None:
     small.put("y")
 
 
-def reach_default_bound(scenario: Scenario) -> None:
-    defaults = {"max_length": 1, "when_full": "drop_oldest", "protocol_defaults": True}
-    state = scenario.backend.declare("small", defaults)
-    for body in (b"x", b"y"):
-        scenario.backend.put(state, body)
-
-
 def stage(scenario: Scenario) -> None:
     scenario.orders.put("x")
     chunk = encode_messages(PlainBodies(0, [b"1"]))
@@ -302,7 +295,6 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
     "redriven": redrive,
     "redrive_skipped": redrive_beside_unique_call,
     "dropped": drop,
-    "default_bound_reached": reach_default_bound,
     "stage_swept": stage,
     "purged": lambda scenario: scenario.orders.group(start="beginning").purge(),
     "queue_deleted": lambda scenario: scenario.orders.delete(),

@@ -175,7 +175,7 @@ def test_phpmq_rejection_records_the_peer(queue, listen, held):
 
 
 def test_tmq_ack_timeout_records_all_holders(queue, listen, clock):
-    listener = listen("TMQ")
+    listener = listen("TMQ", "&redeliveries=0")
     clients = [TmqClient(listener.address, name) for name in ("c1", "c2")]
     for client in clients:
         assert client.join(CHANNEL) == 200

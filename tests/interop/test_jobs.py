@@ -72,8 +72,31 @@ def test_declaration_replaces_the_protocol_defaults_permanently(path, role, opti
         assert (policy.max_length, policy.when_full) == (options.get("max_length"), "block")
 
 
-def test_first_drop_at_a_protocol_default_is_a_warning(broker, caplog):
-    zbus(broker, "create", *["pub"] * 8)
-    broker.backend.events.flush()
-    assert [each.event for each in caplog.records] == ["default_bound_reached"]
-    assert broker.stats().events["dropped"] == 3
+@pytest.mark.parametrize("headers", [{}, {"mqType": "memory"}], ids=str)
+def test_zbus_queue_has_the_settings_of_any_other(broker, headers):
+    with closing(Http(broker.listen("zbus://127.0.0.1:0"))) as client:
+        assert client.query(cmd="create", mq="q", **headers).status == 200
+    broker.queue("fresh")
+    info = broker.backend.admin.info
+    assert info("q").policy.changed(protocol_defaults=False) == info("fresh").policy
+
+
+@pytest.mark.parametrize(("option", "expected"), [("", None), ("?memory=1000", 1000)])
+def test_listener_removes_the_default_bound_of_an_earlier_release(broker, option, expected):
+    bound = {"max_length": 1000, "when_full": "drop_oldest"}
+    broker.backend.declare("old", {**bound, "protocol_defaults": True})
+    broker.backend.declare("chosen", {**bound, "max_length": 7, "protocol_defaults": True})
+    broker.queue("own", **bound)
+    broker.listen(f"zbus://127.0.0.1:0{option}")
+    lengths = [broker.stats().queue(name).max_length for name in ("old", "chosen", "own")]
+    assert lengths == [expected, 7, 1000]
+
+
+@pytest.mark.parametrize("producer", ADAPTERS)
+def test_message_of_every_protocol_has_the_attempts_of_its_queue(broker, producer):
+    queue, adapter = broker.queue(QUEUE), ADAPTERS[producer]
+    with closing(adapter(broker, adapter.url and broker.listen(adapter.url).address)) as client:
+        client.put(b"order")
+        for _ in range(5):
+            queue.get(timeout=TIMEOUT_S).nack(delay=0)
+    assert queue.stats().dead == 1

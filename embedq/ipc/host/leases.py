@@ -10,7 +10,6 @@ from embedq.broker.engine import Engine
 from embedq.broker.state import Lease
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.protocol import SettleAndClaim, WireDisposition, WireLease, disposition_from_wire
-from embedq.message import default_attempts
 
 #: Estimated encoded size of a message, excluding its body and headers.
 _ENVELOPE: Final = 128
@@ -74,9 +73,6 @@ def deliver(
         if lease.deadline != deadline:  # the leases of one claim share a deadline
             deadline = lease.deadline
             remaining_ms = max(0, round((deadline - now) * 1000))
-        if message.headers and default_attempts(message.headers) is not None:
-            # Only the host knows whether the application has set a limit.
-            message = message._replace(max_attempts=lease.max_attempts)
         max_attempts = message.max_attempts
         if max_attempts is None:
             max_attempts = group_attempts

@@ -1,4 +1,4 @@
-"""A published message has unlimited attempts only if the application has set no limit."""
+"""A published message has the application's attempt limit, unless the listener sets one."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def test_stored_limit_of_the_queue_applies(path, application, limit):
     publish(path)
     with application() as broker:
         queue = broker.queue("q")
-        for attempt in range(1, (limit or 7) + 1):
+        for attempt in range(1, (limit or 5) + 1):
             delivery = queue.get(timeout=60)
-            assert (delivery.attempt, delivery.max_attempts) == (attempt, limit)
+            assert (delivery.attempt, delivery.max_attempts) == (attempt, limit or 5)
             assert delivery.headers == {}
             delivery.nack(delay=0)
-        assert queue.stats().dead == (limit is not None)
+        assert queue.stats().dead == 1
 
 
 def test_unlimited_attempts_of_the_listener_override_the_limit_of_the_queue(path):

@@ -247,7 +247,9 @@ def play(
 
 @pytest.mark.parametrize("pieces", ["whole", "bytes"])
 @pytest.mark.parametrize("name", TRANSCRIPTS)
-def test_captured_session_is_reproduced(listener, orders, name, pieces):
+def test_captured_session_is_reproduced(broker, listener, name, pieces):
+    orders = broker.queue("orders", bytes, max_attempts=4)  # the client's default retry byte
+
     def cut(data: bytes) -> list[bytes]:
         return [data] if pieces == "whole" else [data[at : at + 1] for at in range(len(data))]
 

@@ -20,11 +20,11 @@ from tests.transports.sspq.disconnects import each_disconnect, gets_nothing
 from tests.transports.sspq.vectors import BY_NAME
 
 
-def test_delivery_carries_the_remaining_retries(connect):
+def test_default_retry_byte_selects_the_attempts_of_the_queue(connect):
     sender, receiver = connect(), connect()
     sender.send(b"hello", 3)
     assert receiver.receive() == b"hello"
-    assert receiver.retries == 3
+    assert receiver.retries == 4
 
 
 @pytest.mark.parametrize(("retries", "first"), [(0, 0), (1, 1), (254, 254), (255, 255)])
@@ -252,9 +252,9 @@ def test_receive_then_half_close_gets_the_waiting_message(connect, orders):
 
 
 def test_receive_then_half_close_gets_only_the_first_own_message(connect, orders):
-    data = packet(SEND, 3, b"a") + packet(SEND, 3, b"b") + packet(RECEIVE)
-    assert half_close(connect(), data) == packet(SEND, 3, b"a")
-    assert half_close(connect(), packet(RECEIVE)) == packet(SEND, 3, b"b")
+    data = packet(SEND, 2, b"a") + packet(SEND, 2, b"b") + packet(RECEIVE)
+    assert half_close(connect(), data) == packet(SEND, 2, b"a")
+    assert half_close(connect(), packet(RECEIVE)) == packet(SEND, 2, b"b")
 
 
 def test_dead_receive_then_half_close_gets_the_waiting_letter(connect, orders):

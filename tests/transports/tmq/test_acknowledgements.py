@@ -158,13 +158,26 @@ def test_wait_for_acknowledge_delivers_one_message_at_a_time(connect):
     assert client.message().body == b"b"
 
 
-def test_ack_timeout_dead_letters_the_message(orders, connect, clock, listen):
+def test_ack_timeouts_use_the_attempts_of_the_queue(orders, connect, clock, listen):
     client = connect("c7", acknowledge=True)
+    client.join("orders")
+    orders.put(b"x")
+    for _ in range(5):
+        assert client.message().body == b"x"
+        clock.advance(16)
+        listen(acknowledge=True).check_timeouts()
+    wait_until(lambda: orders.stats().dead == 1)
+    (letter,) = orders.dead.list()
+    assert letter.attempts[-1].error.message.endswith("(c7): no Delivery within 15 seconds")
+
+
+def test_ack_timeout_without_redeliveries_dead_letters_the_message(orders, connect, clock, listen):
+    client = connect("c7", acknowledge=True, redeliveries=0)
     client.join("orders")
     orders.put(b"x")
     message = client.message()
     clock.advance(16)
-    listen(acknowledge=True).check_timeouts()
+    listen(acknowledge=True, redeliveries=0).check_timeouts()
     wait_until(lambda: orders.stats().dead == 1)
     (letter,) = orders.dead.list()
     port = client.socket.getsockname()[1]

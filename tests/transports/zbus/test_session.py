@@ -307,8 +307,8 @@ def test_monitor_describes_queues(broker, created, open_clients):
     assert get("/?cmd=query&mq=q").status == 200
 
 
-def test_memory_queue_drops_the_oldest_messages(broker, created):
-    assert broker.stats().queue("q").max_length == 1000
+def test_no_queue_type_is_bounded_by_default(broker, created):
+    assert broker.stats().queue("q").max_length is None
     created.invoke(cmd="create", mq="disk", mqType="disk")
     created.invoke(cmd="create", mq="db", mqType="db")
     assert broker.queue("disk").policy.max_length is None

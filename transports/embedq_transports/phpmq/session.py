@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound, StaleLease, UnknownMessage
-from embedq.message import UNLIMITED_BY_DEFAULT, Draft, Receipt as PutReceipt
+from embedq.message import Draft, Receipt as PutReceipt
 from embedq.names import from_wire
 from embedq.net import (
     ACK,
@@ -196,9 +196,7 @@ class PhpmqSession(Session):
 
     def _publish(self, event: Publish) -> None:
         expires = self._broker.now_ms() + event.ttl * 1000 if event.ttl else None
-        attempts = self._config.attempts
-        headers = UNLIMITED_BY_DEFAULT if attempts is None else None
-        draft = Draft(event.content, headers=headers, expires_at_ms=expires, max_attempts=attempts)
+        draft = Draft(event.content, expires_at_ms=expires, max_attempts=self._config.attempts)
         name = from_wire(event.queue)
         self._pending_puts.add(name)
         then = partial(self._published, event.queue, name)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import msgspec
-from msgspec.structs import replace
-
 from embedq.errors import EmbedqError
-from embedq.message import FOUR_ATTEMPTS_BY_DEFAULT, Receipt, draft
+from embedq.message import Receipt, draft
 from embedq.net import Connection, Delivery, Released, Session, Subscription
 from embedq.net.dead_letters import DeadLetterRequest, HeldDeadLetter, dead_letter_dispatcher
 from embedq_transports.sspq.wire import (
@@ -43,19 +40,6 @@ class SspqConfig:
     retries: int | None = None
     dead: bool = True
     hold_s: float = 0.0
-
-
-class _Call(msgspec.Struct, forbid_unknown_fields=True):
-    job: str
-    args: msgspec.Raw = msgspec.Raw()
-    kwargs: msgspec.Raw = msgspec.Raw()
-
-
-def _is_call(payload: bytes) -> bool:
-    try:
-        return b'"job"' in payload and bool(msgspec.json.decode(payload, type=_Call).job)
-    except (ValueError, RecursionError):
-        return False
 
 
 class SspqSession(Session):
@@ -130,11 +114,8 @@ class SspqSession(Session):
         forced = self._config.retries
         # A client that has chosen no limit sends the usual one, which must not replace the
         # application's.
-        is_default = forced is None and packet.retries == USUAL_RETRIES
-        if is_default and _is_call(packet.payload):
+        if forced is None and packet.retries == USUAL_RETRIES:
             message = draft(packet.payload)
-        elif is_default:
-            message = replace(draft(packet.payload), headers=FOUR_ATTEMPTS_BY_DEFAULT)
         else:
             limit = attempts_allowed(packet.retries if forced is None else forced)
             message = draft(packet.payload, max_attempts=limit or 0)

@@ -128,7 +128,7 @@ def parse_config(options: Options, site: Site) -> ListenerConfig:
         pull_as_channel=options.choice("pull", "response", ("response", "channel")) == "channel",
         replace=options.choice("duplicate", "refuse", ("refuse", "replace")) == "replace",
         deliveries=ProducerAck(options.choice("deliveries", "auto", list(ProducerAck))),
-        redeliveries=options.number("redeliveries", 0, 0, LIMITS.attempts_max),
+        redeliveries=options.number("redeliveries", LIMITS.attempts_max, 0, LIMITS.attempts_max),
         window=options.number("window", _WINDOW, 1, _MAX_WINDOW),
         ping_s=options.seconds("ping", 120.0),
         response_timeout_s=options.seconds("answers", 30.0),

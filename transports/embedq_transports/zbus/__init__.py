@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from importlib.util import find_spec
 from typing import Final
 
 from embedq.errors import TransportNotFound
 from embedq.net import Connection, Session, Site
 from embedq.support.extras import install_hint
+from embedq_transports.zbus.stored_bounds import remove_default_bounds
 
 #: Dependencies from the `zbus` extra.
 _NEEDED: Final = ("httptools", "websockets")
@@ -36,6 +38,9 @@ class ZbusTransport:
         from embedq_transports.zbus.session import ZbusSession  # noqa: PLC0415
 
         config, registry = parse_config(site.options, site), site.share(Registry)
+        if config.memory is None:
+            migrate = partial(remove_default_bounds, site.broker.admin)
+            site.before_accept(partial(site.broker.call, migrate))
         registry.metadata.load(site)
         return lambda connection: ZbusSession(connection, config, registry)
 

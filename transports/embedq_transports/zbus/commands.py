@@ -425,7 +425,7 @@ _cached_name: Final = lru_cache(512)(_convert_name)
 
 
 class CreateCommand:
-    """Executes one `create`. Every queue type is durable; `memory` queues are bounded."""
+    """Executes one `create`. Every queue type is durable."""
 
     def __init__(
         self, session: Client, registry: Registry, request: RequestContext, mq: str

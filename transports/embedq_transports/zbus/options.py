@@ -10,8 +10,6 @@ from embedq.net import Options, Site
 from embedq_transports.zbus.codec.message import ZBUS_LIMITS, ZbusLimits
 from embedq_transports.zbus.codec.origins import WILDCARD, OriginPolicy
 
-#: Default capacity of a `memory` queue, as in the original server.
-_MEMORY_CAPACITY: Final = 1000
 _MAX_CAPACITY: Final = (1 << 48) - 1
 #: Default timeout of an RPC call over HTTP, in seconds.
 _CALL_TIMEOUT_S: Final = 30.0
@@ -45,7 +43,7 @@ class ListenerConfig:
 
 def parse_config(options: Options, site: Site) -> ListenerConfig:
     """Parse the listener options. Raises InvalidOption."""
-    memory = options.number("memory", _MEMORY_CAPACITY, 0, _MAX_CAPACITY)
+    memory = options.number("memory", 0, 0, _MAX_CAPACITY)
     return ListenerConfig(
         limits=replace(
             ZBUS_LIMITS,
