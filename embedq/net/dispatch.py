@@ -232,7 +232,7 @@ class Delivery:
         self.settle(RELEASED, then)
 
     def auto_ack(self, gone: bool) -> None:  # noqa: FBT001  # a WriteCallback
-        """Ack the message if its bytes reached the kernel (`gone`), otherwise release it.
+        """Ack the message if its bytes reached the client (`gone`), otherwise release it.
 
         Use it as the write callback: `connection.write(data, delivery.auto_ack)`.
         """

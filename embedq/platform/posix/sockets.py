@@ -26,6 +26,8 @@ SELECTOR_LOOP: Final[Callable[[], asyncio.AbstractEventLoop] | None] = None
 #: The number of sockets that such a loop can wait for.
 MAX_LOOP_SOCKETS: Final[int] = sys.maxsize
 HAS_UNIX_SOCKETS: Final[bool] = True
+#: Whether `unacknowledged_bytes` can read the send queue of a TCP socket.
+REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
 
 #: Linux `struct ucred`: pid, uid, gid.
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -36,6 +38,8 @@ _MAX_SOCKETS: Final = 64
 #: Linux `struct ifreq` with a `sockaddr_in`: the name of an interface, and its IPv4 address.
 _INTERFACE_REQUEST: Final = struct.Struct("16s4x4s16x")
 _SIOCGIFADDR: Final = 0x8915
+#: The macOS socket option for the number of bytes in the send buffer.
+_SO_NWRITE: Final = 0x1024
 
 
 def new_background_loop() -> asyncio.AbstractEventLoop:
@@ -123,6 +127,45 @@ def has_received_eof(fd: int) -> bool:
     poller = new_poller()
     poller.register(fd, select.POLLRDHUP)
     return bool(poller.poll(0))
+
+
+def is_disconnected(sock: socket.socket) -> bool:
+    """Return whether a TCP connection is over, without consuming its error."""
+    try:
+        sock.getpeername()
+    except OSError:
+        return True
+    return False
+
+
+def unacknowledged_bytes(
+    sock: socket.socket, *, has_sent_eof: bool, has_failed: bool
+) -> int | None:
+    """Return how many bytes of a TCP socket's output the peer has not acknowledged.
+
+    Args:
+        sock: The socket.
+        has_sent_eof: Whether its output was shut down. Linux counts the FIN as a byte.
+        has_failed: Whether it has reported an error, or this function has returned None.
+
+    Returns:
+        The number, or 0 if the kernel does not support the request. None on macOS after an error,
+        which can empty the send buffer. Linux keeps the number.
+    """
+    import fcntl  # noqa: PLC0415  # see `is_supported`
+    import termios  # noqa: PLC0415
+
+    if sys.platform == "linux":
+        try:
+            response = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))  # also SIOCOUTQ
+        except OSError:
+            return 0
+        return max(0, int.from_bytes(response, sys.byteorder) - has_sent_eof)
+    try:
+        count = sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+    except OSError as error:
+        return 0 if error.errno == errno.ENOPROTOOPT else None
+    return None if has_failed or sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) else count
 
 
 def is_send_buffer_full(fd: int) -> bool:

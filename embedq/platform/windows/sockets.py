@@ -25,6 +25,7 @@ WRITABLE: Final[int] = 4
 #: The FD_SETSIZE of Python's `select`, which raises ValueError for more sockets.
 MAX_LOOP_SOCKETS: Final[int] = 512
 HAS_UNIX_SOCKETS: Final[bool] = False
+REPORTS_TCP_ACKS: Final[bool] = False
 
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 
@@ -114,6 +115,20 @@ def has_readable_bytes(fd: int) -> bool:
 
 def has_received_eof(_fd: int, /) -> bool:
     return False
+
+
+def is_disconnected(_sock: socket.socket, /) -> bool:
+    return False
+
+
+def unacknowledged_bytes(
+    _sock: socket.socket,
+    /,
+    *,
+    has_sent_eof: bool,  # noqa: ARG001
+    has_failed: bool,  # noqa: ARG001
+) -> int | None:
+    return 0
 
 
 def is_send_buffer_full(fd: int) -> bool:
