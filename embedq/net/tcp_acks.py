@@ -10,10 +10,12 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 from embedq.platform.sockets import (
     REPORTS_TCP_ACKS,
+    end_segment,
     is_disconnected,
     reset_at_close,
     unacknowledged_bytes,
@@ -26,6 +28,8 @@ _MIN_INTERVAL_S, _MAX_INTERVAL_S = 0.001, 0.25
 _PROMPT_S: Final = 0.0003
 #: A longer wait suggests that the peer delays its ACKs, which Linux does for at least 40 ms.
 _DELAYED_S: Final = 0.03
+#: The longest usual delay of an ACK, which is 200 ms on Windows, plus a margin.
+_RECENT_S: Final = 0.25
 #: How long a stopping listener waits for the acknowledgement of bytes that the kernel has.
 _STOP_TIMEOUT_S: Final = 1.0
 
@@ -50,8 +54,13 @@ class TcpAcks:
     IS_SUPPORTED: Final = REPORTS_TCP_ACKS
 
     def __init__(
-        self, transport: asyncio.Transport, output: Output, on_progress: Callable[[], object]
+        self,
+        transport: asyncio.Transport,
+        output: Output,
+        in_transit: set[TcpAcks],
+        on_progress: Callable[[], object],
     ) -> None:
+        self._in_transit = in_transit  # contains this object while it has writes
         self._transport = transport
         self._socket = transport.get_extra_info("socket")
         self._output = output
@@ -61,6 +70,8 @@ class TcpAcks:
         self.writes: deque[tuple[int, Callable[[bool], object]]] = deque()
         self._afterwards: list[Callable[[], object]] = []
         self._sent = self._acknowledged = 0
+        #: When `writes` was last empty.
+        self.busy_since = 0.0
         self._waiting_since = 0.0
         self._stop_at = math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -68,15 +79,22 @@ class TcpAcks:
         self._is_near = True  # the last acknowledgement had arrived by the first timed check
         #: Set this after a half-close.
         self.has_sent_eof = False
-        #: Whether to send the last byte of each flush separately. A peer that delays the ACK for
-        #: one segment acknowledges two at once, so the next message of an ordering key can follow.
+        #: Whether the peer is likely to delay its ACKs. See `write_in_two_segments`.
         self.needs_two_segments = False
 
     def expect(self, callback: Callable[[bool], object]) -> None:
         """Call `callback` with whether the peer acknowledges everything written so far."""
         if not self.writes:
-            self._waiting_since = self._loop.time()
+            self.busy_since = self._waiting_since = self._loop.time()
+            self._in_transit.add(self)
         self.writes.append((self._output.written, callback))
+
+    def write_in_two_segments(self, data: bytes) -> None:
+        """Write the end of the output. A peer delays the ACK for one segment, but not for two."""
+        transport = self._transport
+        if not (transport.is_closing() or transport.get_write_buffer_size()):
+            data = data[end_segment(self._socket.fileno(), data[:-1]) :]
+        transport.write(data)
 
     def afterwards(self, call: Callable[[], object]) -> None:
         """Run `call` once no write is waiting. At least one must be waiting now."""
@@ -108,7 +126,6 @@ class TcpAcks:
         """Run all remaining callbacks. Call it before the socket is closed."""
         if self._timer is not None:
             self._timer.cancel()
-        self._afterwards.clear()
         self._has_failed |= has_failed
         if self.writes:
             self._complete_acknowledged()
@@ -116,6 +133,7 @@ class TcpAcks:
             # Otherwise the kernel would go on sending the messages that are released now.
             reset_at_close(self._socket, on=True)
             self._fail_remaining()
+        self._run_afterwards()
 
     def _poll(self) -> None:
         self._timer = None
@@ -157,6 +175,19 @@ class TcpAcks:
             self.writes.popleft()[1](False)
 
     def _run_afterwards(self) -> None:
+        self._in_transit.discard(self)
         calls, self._afterwards = self._afterwards, []
         for call in calls:
             call()
+
+
+async def wait_for_recent(in_transit: set[TcpAcks]) -> None:
+    """Wait briefly for the acknowledgement of writes that clients may already have read."""
+    loop = asyncio.get_running_loop()
+    recent = [each for each in in_transit if loop.time() - each.busy_since < _RECENT_S]
+    futures = [loop.create_future() for _ in recent]
+    for acks, future in zip(recent, futures, strict=True):
+        acks.afterwards(partial(future.set_result, None))
+    if futures:
+        deadline = max(each.busy_since for each in recent) + _RECENT_S
+        await asyncio.wait(futures, timeout=deadline - loop.time())

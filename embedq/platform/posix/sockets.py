@@ -129,6 +129,23 @@ def has_received_eof(fd: int) -> bool:
     return bool(poller.poll(0))
 
 
+def end_segment(fd: int, data: bytes) -> int:
+    """Send bytes that later output must not join in a TCP segment, and return how many were sent.
+
+    Only Linux can keep them apart. Elsewhere, and after an error, the result is 0.
+    """
+    if sys.platform != "linux":
+        return 0
+    # This class is not replaced by gevent, and with this type it ignores `setdefaulttimeout`.
+    sock = socket.SocketType(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
+    try:
+        return sock.send(data, socket.MSG_EOR)
+    except OSError:
+        return 0
+    finally:
+        sock.detach()
+
+
 def is_disconnected(sock: socket.socket) -> bool:
     """Return whether a TCP connection is over, without consuming its error."""
     try:

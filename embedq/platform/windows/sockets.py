@@ -117,6 +117,10 @@ def has_received_eof(_fd: int, /) -> bool:
     return False
 
 
+def end_segment(_fd: int, _data: bytes, /) -> int:
+    return 0
+
+
 def is_disconnected(_sock: socket.socket, /) -> bool:
     return False
 
