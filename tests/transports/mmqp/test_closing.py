@@ -80,18 +80,72 @@ def test_one_request_is_closed_without_a_pause(orders, broker, url):
     assert orders.stats().length == 1
 
 
-def test_data_after_the_close_is_discarded_and_counted(orders, broker, url):
+def test_sends_after_the_listeners_eof_are_stored(orders, broker, url):
+    listener = broker.listen(url, transport=MMQP)
+    first, *later = (encode_request(Send("orders", b"%d" % number)) for number in range(4))
+    with dial(listener) as sock:
+        sock.sendall(first)
+        assert sock.recv(1) == b""
+        sock.sendall(later[0])
+        wait_until(lambda: orders.stats().length == 2)
+        sock.sendall(later[1] + later[2])
+    wait_until(lambda: listener.stats.connections == 0)
+    assert [each.body for each in orders.peek(9)] == [b"0", b"1", b"2", b"3"]
+
+
+def test_poll_after_the_listeners_eof_takes_nothing(orders, broker, url):
     listener = broker.listen(url, transport=MMQP)
     request = Mack(("", 0)).request("orders", "hello")
     with dial(listener) as sock:
         sock.sendall(request)
         assert sock.recv(1) == b""
-        sock.sendall(request)
-        wait_until(lambda: listener.stats.counts.get("late") == 1)
-        sock.sendall(request)
+        sock.sendall(encode_request(Poll("orders", 9)) + request)
     wait_until(lambda: listener.stats.connections == 0)
-    assert listener.stats.counts["late"] == 1, "it is counted once for each connection"
-    assert orders.stats().length == 1
+    assert listener.stats.counts["late"] == 1
+    assert orders.stats().length == 2
+
+
+@needs_reset
+@pytest.mark.parametrize(
+    "late", [encode_request(Send("missing", b"x")), b"MMQP|9", b"GET / HTTP/1.1\r\n\r\n"]
+)
+def test_failure_after_the_listeners_eof_resets(orders, address, late):
+    with socket.create_connection(address, 30) as sock:
+        sock.sendall(Mack(address).request("orders", "hello"))
+        assert sock.recv(1) == b""
+        sock.sendall(late)
+        wait_until(lambda: sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+
+
+@needs_reset
+def test_send_behind_other_input_causes_a_reset(orders, address):
+    request = Mack(address).request("orders", "hello")
+    assert Mack(address).ask(request + b"\n") == b""
+    with pytest.raises((ConnectionResetError, ConnectionAbortedError)):
+        Mack(address).ask(request + b"\n" + request)
+    assert orders.stats().length == 2
+
+
+@pytest.mark.broker(virtual_time=True)
+def test_client_that_does_not_close_is_disconnected_only_on_a_busy_listener(orders, broker, clock):
+    limits = NetLimits(connections=3)
+    listener = broker.listen(URL, transport=MMQP, limits=limits)
+    request = Mack(listener.address).request("orders", "hello")
+    with dial(listener) as first:
+        first.sendall(request)
+        assert first.recv(1) == b""
+        clock.advance(10 * limits.linger_s)
+        listener.check_timeouts()
+        first.sendall(request)
+        wait_until(lambda: orders.stats().length == 2)
+        with dial(listener):
+
+            def has_closed():
+                clock.advance(limits.linger_s / 4)
+                listener.check_timeouts()
+                return listener.stats.closed.get("end")
+
+            wait_until(has_closed)
 
 
 def test_shutdown_during_the_quiet_time_closes_gracefully(orders, broker):

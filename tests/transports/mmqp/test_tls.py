@@ -1,4 +1,4 @@
-"""MMQP over TLS does not close while a TLS record is incomplete."""
+"""MMQP over TLS stores sends in incomplete records, and those that follow its close_notify."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from embedq.net import TLS
 from embedq_transports.mmqp import MMQP
 from tests.interop.mmqp_client import Mack
 from tests.interop.tls_client import TlsClient
+from tests.polling import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -22,6 +23,18 @@ def certs(tmp_path_factory):
     issued = authority.issue_cert("localhost")
     issued.private_key_and_cert_chain_pem.write_to_path(str(folder / "pair.pem"))
     return folder
+
+
+def test_send_after_the_listeners_close_notify_is_stored(orders, broker, certs):
+    listener = broker.listen("mmqp://127.0.0.1:0", transport=MMQP, tls=TLS(certs / "pair.pem"))
+    client = TlsClient(listener.address, ssl.create_default_context(cafile=certs / "ca.pem"))
+    first, second = (client.record(Mack(("", 0)).request("orders", each)) for each in "ab")
+    with client.socket as sock:
+        sock.sendall(first)
+        while sock.recv(65_536):
+            pass
+        sock.sendall(second)
+    wait_until(lambda: orders.stats().length == 2)
 
 
 @pytest.mark.parametrize("cut", [1, 5, 6, 500])

@@ -33,6 +33,8 @@ from embedq_transports.mmqp.wire import Event, ServerWire
 _log = logging.getLogger("embedq.net")
 #: The default pause after which an ambiguous request counts as complete.
 QUIET_S: Final = 0.075
+#: With more connections than this, the listener waits only `linger_s` for a client's EOF.
+_MAX_KEPT_OPEN: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +52,9 @@ class MmqpSession(Session):
 
     A graceful close is the only confirmation of a put. Until all requests are done, the socket is
     therefore set to reset if this process dies.
+
+    `mack` waits for EOF without ending its own output, so the session cannot know whether more
+    sends follow. It therefore closes only its output, and stores the sends that still arrive.
     """
 
     def __init__(self, connection: Connection, config: MmqpConfig) -> None:
@@ -67,6 +72,8 @@ class MmqpSession(Session):
         self._quiet_timer: Timer | None = None
         self._has_paused = False  # the quiet time has passed since the last input
         self._has_ended = False
+        self._has_sent_eof = False  # later sends are stored, but nothing can be written
+        self._linger_timer: Timer | None = None
         self._finished = False
         self._logged_second_group = False
         self._resets = False  # the current SO_LINGER state
@@ -80,6 +87,9 @@ class MmqpSession(Session):
         if self._quiet_timer is not None:
             self._quiet_timer.cancel()
             self._quiet_timer = None
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
         self._has_paused = False
         self._enqueue(self._wire.feed(data))
         if self._wire.waits_for_quiet and not self._finished:
@@ -115,7 +125,11 @@ class MmqpSession(Session):
         self._enqueue(self._wire.quiet())
 
     def _enqueue(self, events: list[Event]) -> None:
-        self._waiting += events
+        for event in events:
+            if self._has_sent_eof and isinstance(event, Poll | GroupPoll):
+                self._connection.site.count("late")  # no response can be sent
+            else:
+                self._waiting.append(event)
         self.frames += len(events)
         self.pending = self._wire.pending
         self._process()
@@ -160,9 +174,9 @@ class MmqpSession(Session):
             self._close(waits=self.frames > 1 and not self._has_paused)
 
     def _close(self, *, waits: bool) -> None:
-        """Close now, or after the quiet time if `waits` is set or input is unread."""
-        if not waits and not self._connection.has_unread:
-            self._finish("end")
+        """Send EOF now, or after the quiet time if `waits` is set or input is unread."""
+        if self._has_sent_eof or not (waits or self._connection.has_unread):
+            self._send_eof()
         elif self._quiet_timer is None:
             self._quiet_timer = self._connection.later(
                 self._config.quiet_s, self._close_after_quiet
@@ -173,18 +187,39 @@ class MmqpSession(Session):
         if not self._finished:
             self._close(waits=False)
 
+    def _send_eof(self) -> None:
+        """Confirm the requests so far, and wait for the client's EOF."""
+        connection = self._connection
+        self._set_reset(on=False)
+        if not self._has_sent_eof:
+            self._has_sent_eof = connection.broker.retries_puts = True
+            connection.end_output()
+        if self._linger_timer is None:
+            self._linger_timer = connection.later(connection.limits.linger_s, self._after_linger)
+
+    def _after_linger(self) -> None:
+        """Close if descriptors are scarce. The kernel then resets a client that sends more."""
+        connection = self._connection
+        limits, open_count = connection.limits, len(connection.site.connections)
+        limit = min(_MAX_KEPT_OPEN, limits.connections // 2, limits.connections_per_peer // 2)
+        if open_count > limit or not limits.linger_s:
+            self._finish("end")
+        else:
+            self._linger_timer = connection.later(limits.linger_s, self._after_linger)
+
     def _respond_and_close(self, event: Ping | Fault) -> None:
         """Respond to a ping or a protocol error, either of which ends the connection."""
         if isinstance(event, Ping):
-            self._connection.write(PONG)
-            self._finish("end")
+            self._close_with(PONG, "end")
             return
         connection = self._connection
         connection.site.report_fault(connection, event.code.value, event.text)
         # A graceful close is safe after a truncated request, because the client knows that it did
         # not send all of it.
-        connection.write(event.answer)
-        self._finish("protocol")
+        if self._wire.has_lost_request:
+            self._reset("protocol")
+        else:
+            self._close_with(event.answer, "protocol")
 
     def _set_reset(self, *, on: bool) -> None:
         """Set whether an unplanned close resets the connection."""
@@ -192,19 +227,34 @@ class MmqpSession(Session):
             self._resets = on
             self._connection.reset_if_killed(on=on)
 
-    def _finish(self, cause: str) -> None:
+    def _finish(self, cause: str, *, linger: bool = False) -> None:
+        """Close. Without `linger`, a client whose input is discarded gets a reset."""
+        connection = self._connection
         self._finished = True
         self._waiting.clear()
-        self._connection.resume_reading()
-        if self._connection.is_open:  # otherwise it was aborted and must be reset
-            self._set_reset(on=False)
-        # Closing before the client has sent its last byte would reset the connection.
-        self._connection.finish(cause, linger=True)
+        connection.resume_reading()
+        if connection.is_open:  # otherwise it was aborted and must be reset
+            self._set_reset(on=connection.stream.has_discarded_input and not linger)
+        connection.finish(cause, linger=linger)
+
+    def _reset(self, cause: str) -> None:
+        """Report a failure for which no error line can be sent."""
+        self._set_reset(on=True)
+        self._finished = True
+        self._waiting.clear()
+        self._connection.close(cause)
+
+    def _close_with(self, response: bytes, cause: str) -> None:
+        """Send a last response, which the client can read even if it is still sending."""
+        if self._has_sent_eof:
+            self._reset(cause)
+        else:
+            self._connection.write(response, ends=True)
+            self._finish(cause, linger=bool(response))
 
     def _refuse(self, code: Code, detail: str) -> None:
         """Send an error line and close."""
-        self._connection.write(encode_error(code, detail), ends=True)
-        self._finish("refused")
+        self._close_with(encode_error(code, detail), "refused")
 
     def _needs_login(self, request: Send | Poll | GroupPoll) -> bool:
         credentials = (request.user, request.password)
@@ -251,8 +301,8 @@ class MmqpSession(Session):
 
     def _poll(self, request: Poll | GroupPoll) -> None:
         self._busy = True
-        # A reset would discard acked records that the kernel is still sending. A poll response has
-        # a terminator, so the client can detect truncation without one.
+        # A reset can discard acked records that the client has not read. A poll response has a
+        # terminator, so the client can detect truncation without one.
         self._set_reset(on=bool(self._waiting))
         group, limit = None, 1
         if isinstance(request, Poll):
@@ -307,22 +357,25 @@ class MmqpSession(Session):
                 delivery.release()
             return
 
-        def on_written(written: bool) -> None:  # noqa: FBT001  # a WriteCallback
+        def on_arrived(has_arrived: bool) -> None:  # noqa: FBT001  # a WriteCallback
             for delivery in found:
-                delivery.auto_ack(written)
+                delivery.auto_ack(has_arrived)
             polling.close()
-            if written and self._awaiting_flush:
-                self._busy = self._awaiting_flush = False
-                self._process()
 
-        records = map(record_of, found)
+        connection, records = self._connection, map(record_of, found)
         begins, self._list_open = not self._list_open, False
-        self._connection.write(encode_records(records, begins=begins), on_written)
-        if self._connection.is_backpressured:
+        connection.write(encode_records(records, begins=begins), on_arrived if found else None)
+        if not found:
+            polling.close()
+        if connection.is_backpressured:
             self._awaiting_flush = True  # the next response could exceed the unsent limit
+            connection.when_flushed(self._poll_done)
         else:
-            self._busy = False
-            self._process()
+            self._poll_done()
+
+    def _poll_done(self) -> None:
+        self._busy = self._awaiting_flush = False
+        self._process()
 
     def _respond_partly(self, found: Sequence[Delivery], resume: Callable[[], None]) -> None:
         """Write part of a poll response, and call `resume` once its messages are acked."""
@@ -338,9 +391,9 @@ class MmqpSession(Session):
             if not unsettled:
                 resume()
 
-        def on_written(written: bool) -> None:  # noqa: FBT001  # a WriteCallback
+        def on_arrived(has_arrived: bool) -> None:  # noqa: FBT001  # a WriteCallback
             for delivery in found:
-                if written:
+                if has_arrived:
                     delivery.ack(settled)
                 else:
                     delivery.release()
@@ -348,7 +401,7 @@ class MmqpSession(Session):
         records = map(record_of, found)
         begins = not self._list_open
         self._list_open = True
-        self._connection.write(encode_records(records, begins=begins, ends=False), on_written)
+        self._connection.write(encode_records(records, begins=begins, ends=False), on_arrived)
 
     def _end_list(self) -> None:
         """Terminate a partly written poll response."""

@@ -112,6 +112,8 @@ class ServerWire:
         self._quiet_at = 0
         #: Whether further input is discarded.
         self.closed = False
+        #: Whether a request was discarded behind input that is not MMQP, which gets no error line.
+        self.has_lost_request = False
         self._queue = self._user = self._password = ""
         self._command = b""
         self._counted = Poll("", 0)  # the current poll, unless a group follows
@@ -179,6 +181,7 @@ class ServerWire:
             self._close()
         except NotMmqp as error:
             events.append(Fault(error.code, error.text))
+            self.has_lost_request = self._buffer.find(MAGIC, self._at) >= 0
             self._close()
         self._compact()
         return events
