@@ -81,6 +81,9 @@ class Delivery:
         self.headers = {name.replace("_", "-"): value for name, value in headers.items()}
         self.dispositions: list[Any] = []
 
+    def detach(self) -> None:
+        """Do nothing, because the fake subscription enforces no window."""
+
     def settle(
         self, disposition: object, callback: Callable[[None], object] | None = None
     ) -> None:
@@ -113,9 +116,10 @@ class Client:
     def encode(self, frame: Frame) -> bytes:
         return encode_frame(frame)
 
-    def write(self, data: bytes, left: Callable[[bool], object]) -> None:
+    def write(self, data: bytes, left: Callable[[bool], object] | None) -> None:
         self.got.append(data)
-        self.unsent.append(left)
+        if left is not None:
+            self.unsent.append(left)
 
     def reads(self, flushed: bool = True) -> None:  # noqa: FBT001, FBT002
         unsent, self.unsent = self.unsent, []
@@ -216,7 +220,7 @@ def test_only_the_first_member_of_a_first_delivery_is_a_first_acquirer(site, mak
 
 @pytest.mark.parametrize("needs_ack", [True, False])
 @pytest.mark.parametrize("flushed", [True, False])
-def test_released_message_loses_fa_if_it_was_flushed(site, make, needs_ack, flushed):
+def test_released_message_loses_fa_because_it_may_have_been_read(site, make, needs_ack, flushed):
     members: list[Any] = [Client("c1"), Client("c2")]
     queue = make(*members, request_acknowledge=needs_ack)
     first = deliver_all(site, Delivery(site, wire_id="m"))
@@ -230,7 +234,7 @@ def test_released_message_loses_fa_if_it_was_flushed(site, make, needs_ack, flus
     three = Client("c3")
     queue.channel.join(three)
     deliver_all(site, Delivery(site, wire_id="m"), Delivery(site, wire_id="m"))
-    assert flags(three) == [not (needs_ack and flushed), True]
+    assert flags(three) == [flushed and not needs_ack, True]
 
 
 def test_claims_pause_while_all_members_are_backpressured(site, make):

@@ -81,8 +81,8 @@ class Member(Protocol):
 class InFlightMessage:
     """A leased message that has been sent to one or more members.
 
-    If `needs_ack` is set, the first acknowledgement settles it; otherwise the first flushed copy
-    does. It is released if all holders disconnect first. `on_settled` is called in every case.
+    If `needs_ack` is set, the first acknowledgement settles it; otherwise the first copy that
+    arrives does. It is released if all holders disconnect first. `on_settled` is always called.
     """
 
     queue: Queue
@@ -103,7 +103,6 @@ class InFlightMessage:
     _nack_error: ErrorInfo | None = None
     #: Whether the message was released after a consumer may have read it.
     was_seen: bool = False
-    _was_flushed: bool = False
     #: Members that can still settle the message, in delivery order.
     holders: dict[Member, None] = field(default_factory=dict)
     is_settled: bool = False
@@ -120,13 +119,12 @@ class InFlightMessage:
             data = encoded.get(key)
             if data is None:
                 data = encoded[key] = member.encode(frame)
-            member.write(data, partial(self._on_flushed, member))
+            member.write(data, None if self.needs_ack else partial(self._on_arrived, member))
 
-    def _on_flushed(self, member: Member, flushed: bool) -> None:  # noqa: FBT001
-        self._was_flushed |= flushed
-        if not flushed:
+    def _on_arrived(self, member: Member, has_arrived: bool) -> None:  # noqa: FBT001
+        if not has_arrived:
             self.remove_holder(member)
-        elif not self.needs_ack:
+        elif not self.is_settled:
             self._settle(ACK)
             self.on_settled(self)
 
@@ -134,7 +132,7 @@ class InFlightMessage:
         """Remove a holder. After the last one, the message is nacked if any did, else released."""
         self.holders.pop(member, None)
         if not self.holders and not self.is_settled:
-            self.was_seen = self._was_flushed
+            self.was_seen = True
             self._settle(RELEASED if self._nack_error is None else Nack(self._nack_error))
             self.on_settled(self)
 
@@ -384,6 +382,10 @@ class Queue:
     def send(self, in_flight: InFlightMessage, copies: Sequence[tuple[Member, Frame]]) -> None:
         """Send the copies, and start the ack timeout if one applies."""
         in_flight.send(copies)
+        if not (in_flight.needs_ack or self.config.wait_for_ack):
+            # The send buffers bound these messages. If they counted against the window, a member
+            # that stops reading would block the others.
+            in_flight.delivery.detach()
         if in_flight.needs_ack and in_flight.ack_timeout_s:
             self._add_deadline(self._site.now() + in_flight.ack_timeout_s, in_flight)
             self._schedule_timer()

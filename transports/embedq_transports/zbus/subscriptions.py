@@ -13,6 +13,7 @@ from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.limits import LIMITS, MIB
 from embedq.names import from_wire
 from embedq.net import Delivery
+from embedq.net.dispatch import release_all
 from embedq_transports.zbus.codec.message import LONG_MAX, Message
 from embedq_transports.zbus.codec.responses import (
     NO_MESSAGES,
@@ -388,6 +389,8 @@ class TakeCommand:
         )
         self._claimed: list[Delivery] = []
         self._bytes = 0
+        #: An earlier response blocks its ordering keys until the client's TCP acknowledges it.
+        self._may_be_blocked = bool(self._session.connection.site.network.in_transit)
 
     def start(self) -> None:
         """Check that the channel exists, because claiming would create it."""
@@ -411,14 +414,19 @@ class TakeCommand:
             self.start()  # Another process may have recreated the channel.
             return
         if isinstance(result, EmbedqError):
-            for delivery in self._claimed:
-                delivery.release()
+            release_all(self._claimed)
             self._request.fail(result)
             return
         self._claimed += result
         self._bytes += sum(len(each.body) for each in result)
         if result and len(self._claimed) < self.limit and self._bytes < _TAKE_BYTES:
             self._claim()
+        elif self._may_be_blocked and not self._claimed:
+            self._may_be_blocked = False
+            connection = self._session.connection
+            connection.site.network.after_settlements(
+                partial(connection.run_callback, self._claim)
+            )
         else:
             self._respond()
 
@@ -428,11 +436,6 @@ class TakeCommand:
             channel = self._registry.channel(*self._key)
             self._registry.queue(self._key[0]).advance(channel, claimed[-1].seq + 1)
 
-        def on_flushed(flushed: bool) -> None:  # noqa: FBT001
-            for delivery in claimed:
-                if not self._acknowledges or not flushed:
-                    delivery.auto_ack(flushed and not self._head_only)
-
         names = {"mq": self._mq, "channel": self._channel}
         messages = [
             to_message(each, self._mq, credentials=self._registry.credentials) for each in claimed
@@ -441,8 +444,16 @@ class TakeCommand:
             for response, delivery in zip(messages, claimed, strict=True):
                 response.headers["attempt"] = str(delivery.attempt)
                 self._subscriptions.hold(*self._key, delivery)
+        elif self._head_only:
+            release_all(claimed)
+        acks_on_arrival = claimed and not (self._acknowledges or self._head_only)
         value = message_list(messages)
         status = 200 if claimed else NO_MESSAGES
         self._request.complete(
-            json_response(value, self._request.wire_id, status, **names), on_flushed
+            json_response(value, self._request.wire_id, status, **names),
+            self._on_arrived if acks_on_arrival else None,
         )
+
+    def _on_arrived(self, has_arrived: bool) -> None:  # noqa: FBT001  # a WriteCallback
+        for delivery in self._claimed:
+            delivery.auto_ack(has_arrived)
