@@ -172,12 +172,16 @@ def unacknowledged_bytes(
     import fcntl  # noqa: PLC0415  # see `is_supported`
     import termios  # noqa: PLC0415
 
-    if sys.platform == "linux":
-        try:
-            response = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))  # also SIOCOUTQ
-        except OSError:
-            return 0
-        return max(0, int.from_bytes(response, sys.byteorder) - has_sent_eof)
+    if sys.platform != "linux":
+        return _send_buffer_bytes(sock, has_failed=has_failed)
+    try:
+        response = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))  # also SIOCOUTQ
+    except OSError:
+        return 0
+    return max(0, int.from_bytes(response, sys.byteorder) - has_sent_eof)
+
+
+def _send_buffer_bytes(sock: socket.socket, *, has_failed: bool) -> int | None:
     try:
         count = sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
     except OSError as error:
