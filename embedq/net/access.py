@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar
 from embedq.broker.admin import Admin
 from embedq.broker.backend import GroupHandle, QueueHandle
 from embedq.broker.dispositions import ACK, Disposition, Rejected, Released
-from embedq.errors import EmbedqError, HostGone, LimitExceeded, NotAllowed, QueueFull
+from embedq.errors import EmbedqError, HostGone, LimitExceeded, NotAllowed
 from embedq.message import Draft, Receipt
 from embedq.net.auth import Identity
 from embedq.net.dispatch import (
@@ -117,11 +117,9 @@ class Access:
         self._counts = owner.counts
         #: Once set, no callbacks run, and puts wait for queue capacity only with `retries_puts`.
         self.is_closed = False
-        #: Set this if the client cannot learn that a put has failed. Its puts are then retried
-        #: after transient errors, also after a disconnect, until the listener stops.
+        #: Set this if the client cannot learn that a put has failed. Its puts then wait during
+        #: outages and while a full queue rejects them, also after a disconnect.
         self.retries_puts = False
-        #: Whether that includes the puts which a full queue rejects.
-        self.retries_rejected = False
         #: Whether the listener is stopping, and the number of pending puts that began since then.
         self.is_stopping = False
         self.late_puts = 0
@@ -217,7 +215,6 @@ class Access:
         """Return whether to retry a failed put, and count it if so."""
         # After HostGone, the message may have been stored.
         retries = self.retries_puts and error.retryable and not isinstance(error, HostGone)
-        retries &= self.retries_rejected or not isinstance(error, QueueFull)
         if retries:
             self._counts["put_failed", error.code] += 1
         return retries

@@ -25,7 +25,6 @@ class Producer(Protocol):
 
     is_closed: bool
     retries_puts: bool
-    retries_rejected: bool
 
     def should_retry(self, error: EmbedqError) -> bool:
         """Return whether to retry a put that has failed."""
@@ -217,7 +216,7 @@ class PutBatcher:
         rest: list[_Put] = []
         for put in puts:
             if queue in self._backlogs.get(put[2], ()) or (
-                put[2].retries_rejected and _rejects(queue)
+                put[2].retries_puts and _rejects(queue)
             ):
                 self._add_to_backlog(queue, put)
             else:

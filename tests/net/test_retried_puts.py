@@ -5,11 +5,12 @@ from __future__ import annotations
 import socket
 import threading
 from contextlib import closing
+from itertools import product
 
 import pytest
 
 from embedq import Broker
-from embedq.errors import StoreBusy, StoreFull
+from embedq.errors import QueueFull, StoreBusy, StoreFull
 from embedq.ipc import protocol
 from embedq.ipc.host.requests import RequestHandler
 from embedq.net import NetLimits, access
@@ -29,7 +30,7 @@ BODIES = [b"%d" % number for number in range(9)]
 
 FULL_QUEUES = pytest.mark.parametrize(
     ("dialect", "when_full"),
-    [(PhpmqDialect, "block"), (SspqDialect, "block"), (SspqDialect, "reject")],
+    list(product([PhpmqDialect, SspqDialect, TmqWithoutIds], ["block", "reject"])),
     indirect=["dialect"],
 )
 
@@ -53,10 +54,24 @@ def send_and_reset(dialect, listener):
 @needs_reset
 @FULL_QUEUES
 def test_puts_wait_for_capacity_after_a_reset(broker, dialect, when_full):
-    queue = broker.queue("q", bytes, max_length=1, when_full=when_full)
+    queue = broker.queue(dialect.queue, bytes, max_length=1, when_full=when_full)
     queue.put(b"first")
     send_and_reset(dialect, broker.listen(dialect.url))
     assert consume(queue, 1 + len(BODIES)) == [b"first", *BODIES]
+
+
+@pytest.mark.parametrize("dialect", [TmqWithoutIds], indirect=True)
+def test_tmq_push_without_an_id_waits_although_one_with_an_id_follows(broker, dialect):
+    queue = broker.queue(dialect.queue, bytes, max_length=1, when_full="reject")
+    queue.put(b"first")
+    listener = broker.listen(dialect.url)
+    with closing(dialect.connect(listener)) as caller:
+        caller.put(b"without")
+        caller.push("q", 1, b"with")
+        wait_until(lambda: pending_puts(listener) == 2)
+        refusals = listener.stats.counts.get("put_failed " + QueueFull.code, 0)
+        wait_until(lambda: listener.stats.counts.get("put_failed " + QueueFull.code, 0) > refusals)
+        assert consume(queue, 3) == [b"first", b"without", b"with"]
 
 
 @needs_reset
@@ -160,7 +175,7 @@ def test_listener_that_accepts_no_connections_can_be_closed(broker, dialect, cap
 @needs_reset
 @FULL_QUEUES
 def test_drop_at_shutdown_is_logged(broker, dialect, caplog, when_full):
-    broker.queue("q", bytes, max_length=1, when_full=when_full).put(b"first")
+    broker.queue(dialect.queue, bytes, max_length=1, when_full=when_full).put(b"first")
     listener = broker.listen(dialect.url)
     send_and_reset(dialect, listener)
     with closing(dialect.connect(listener)) as caller:

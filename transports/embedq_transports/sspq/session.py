@@ -68,7 +68,7 @@ class SspqSession(Session):
         self._held: Delivery | HeldDeadLetter | None = None
         self._waiting: Subscription | DeadLetterRequest | None = None
         self._has_ended = self._has_deferred_refusal = False
-        connection.broker.retries_puts = connection.broker.retries_rejected = True
+        connection.broker.retries_puts = True
 
     def received(self, data: bytes) -> None:
         """Decode and apply packets in order."""

@@ -498,8 +498,9 @@ class FrameHandler:
             self._registry.pending_requests.add(
                 channel_key(queue.channel.name), frame.message_id, frame.source
             )
-        # No status can refer to a push without an id.
-        self._broker.retries_puts = not (frame.message_id or queue.config.max_messages)
+        # No status can refer to a push without an id. The setting applies to all pending puts.
+        is_retrying = self._broker.retries_puts and self._broker.pending_puts > 0
+        self._broker.retries_puts = is_retrying or not frame.message_id
         self._session.pending_puts.add(queue.name)
         self._broker.put(queue.name, draft, stored)
 
