@@ -120,9 +120,9 @@ class Access:
         #: Set this if the client cannot learn that a put has failed. Its puts then wait during
         #: outages and while a full queue rejects them, also after a disconnect.
         self.retries_puts = False
-        #: Whether the listener is stopping, and the number of pending puts that began since then.
-        self.is_stopping = False
-        self.late_puts = 0
+        #: The number of puts that were stored or have failed.
+        self.completed_puts = 0
+        self._is_stopping = False
         #: Whether the client has ever put a message, and whether it was ever delivered one.
         self.has_put = self.has_consumed = False
         #: The puts whose queue is being looked up, by queue name.
@@ -175,9 +175,6 @@ class Access:
         self._begin()
 
         stored: PutCallback = PendingPut(self, then, size)
-        if self.is_stopping:
-            self.late_puts += 1
-            stored = partial(self._late_put_done, stored)
         if refusal is not None:
             self._network.soon(lambda: stored(refusal))
             return
@@ -222,14 +219,16 @@ class Access:
     def put_done(self, then: PutCallback | None, result: Receipt | EmbedqError, size: int) -> None:
         """Remove a finished put from the pending counts and report its result."""
         self.pending_puts -= 1
+        self.completed_puts += 1
         self.pending_bytes -= size
         if self.is_closed and isinstance(result, EmbedqError):
             self._counts["put_failed", "gone"] += 1
         self._complete(then, result)
 
-    def _late_put_done(self, stored: PutCallback, result: Receipt | EmbedqError) -> None:
-        self.late_puts -= 1
-        stored(result)
+    @property
+    def is_storing(self) -> bool:
+        """Whether a put is pending that does not wait for room in a queue."""
+        return self.pending_puts > self._network.puts.waiting_for_room(self)
 
     def _check_put(self, queue: str, size: int) -> EmbedqError | None:
         if size > self._max_body_bytes:
@@ -291,6 +290,9 @@ class Access:
             text = f"connection has reached the limit subscriptions={limit}"
             refusal = refusal or NotAllowed(text, limit="subscriptions")
         self.subscriptions.add(subscription)
+        if self._is_stopping:
+            subscription.close()
+            return subscription
 
         def found(handle: GroupHandle | EmbedqError) -> None:
             if isinstance(handle, EmbedqError):
@@ -554,6 +556,11 @@ class Access:
         """Close all subscriptions. Held deliveries stay leased."""
         for subscription in list(self.subscriptions):
             subscription.close()
+
+    def stop_deliveries(self) -> None:
+        """Close all subscriptions, and also later ones, because the listener is stopping."""
+        self._is_stopping = True
+        self.end_subscriptions()
 
     def close(self) -> None:
         """Close all subscriptions, release held deliveries and cancel puts unless retried."""

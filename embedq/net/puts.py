@@ -92,6 +92,11 @@ class PutBatcher:
         """Return whether a put of a producer waits for capacity or for its retry."""
         return any(each.is_blocked for each in self._backlogs.get(owner, {}).values())
 
+    def waiting_for_room(self, owner: Producer) -> int:
+        """Return the number of a producer's puts whose queue was full at the last attempt."""
+        backlogs = self._backlogs.get(owner, {}).values()
+        return sum(len(each.puts) for each in backlogs if each.is_full)
+
     def cancel_blocked(self, owner: Producer) -> None:
         """Fail a closed producer's puts that wait for capacity, so that they cannot pile up.
 
@@ -253,7 +258,7 @@ class PutBatcher:
             limit = min(step, policy.max_length or step)
             batch = _next_batch(puts, limit, self._max_bytes)
             result = await self._commit(queue, batch, None if backlog.is_blocked else 0)
-            is_full = isinstance(result, QueueFull)
+            is_full = backlog.is_full = isinstance(result, QueueFull)
             if is_full and queue.policy != policy:
                 continue
             if is_full and not backlog.is_blocked and (len(batch) > 1 or _blocks(queue)):
@@ -292,17 +297,18 @@ class PutBatcher:
 class _Backlog:
     """One producer's pending puts to a queue, oldest first.
 
-    `is_blocked` is true while the first put waits for capacity or for its retry.
+    `is_blocked` is true while the first put waits for capacity or for its retry, and
+    `is_full` if the last attempt found the queue full.
     """
 
-    __slots__ = ("is_blocked", "owner", "puts", "task")
+    __slots__ = ("is_blocked", "is_full", "owner", "puts", "task")
 
     task: asyncio.Task[None]
 
     def __init__(self, put: _Put) -> None:
         self.puts = [put]
         self.owner = put[2]
-        self.is_blocked = False
+        self.is_blocked = self.is_full = False
 
 
 def _blocks(queue: QueueHandle) -> bool:

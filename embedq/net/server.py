@@ -13,7 +13,7 @@ import re
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
 from typing import Any, Final, Protocol, TypeVar, cast
@@ -52,6 +52,9 @@ class Session:
     #: Set this if the client is waiting for a reply to the data just received. The TCP ACK is then
     #: sent with the reply, which saves a packet.
     answers: bool = False
+    #: Set this while a received request waits for an operation, unless reading is paused for it.
+    #: A stopping listener waits for the request, because it may be a put.
+    is_suspended: bool = False
 
     def received(self, data: bytes) -> None:
         """Handle incoming bytes, split at any point. Not called once the connection closes."""
@@ -68,6 +71,7 @@ class Session:
     def draining(self) -> None:
         """Handle listener shutdown, for example by notifying the client.
 
+        It is called once the listener has stopped reading from this connection.
         `Connection.finish` is called afterwards unless the session has closed the connection.
         """
 
@@ -136,7 +140,9 @@ class Connection(StreamHandler):
         self._timers: set[Timer] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._frame_started_at: float | None = None
-        self._frames = 0
+        self._frame_offset = 0  # the incomplete frame begins no later than at this input byte
+        #: The number of complete frames.
+        self.frames = 0
         self._closing = False  # input is no longer passed to the session
         self._paused_for_puts = False
         self._finishing: tuple[str, float] | None = None
@@ -188,9 +194,19 @@ class Connection(StreamHandler):
         return self.stream.has_unread
 
     @property
-    def has_unprocessed(self) -> bool:
-        """Whether the session has yet to process unread input or an incomplete frame."""
-        return not self._closing and (self._frame_started_at is not None or self.has_unread)
+    def has_partial_frame(self) -> bool:
+        """Whether a frame or the TLS handshake is incomplete."""
+        return self._frame_started_at is not None or self.stream.is_in_handshake
+
+    @property
+    def partial_frame_bytes(self) -> int:
+        """A lower bound on the received bytes of an incomplete frame."""
+        return 0 if self._frame_started_at is None else self.stream.bytes_in - self._frame_offset
+
+    @property
+    def is_suspended(self) -> bool:
+        """See `Session.is_suspended`."""
+        return self._session is not None and self._session.is_suspended
 
     @property
     def is_backpressured(self) -> bool:
@@ -304,7 +320,7 @@ class Connection(StreamHandler):
         """Close immediately and discard unsent data."""
         self.cause = self.cause or cause
         self._closing = True
-        self.stream.has_discarded_input |= self.has_unread
+        self.stream.discard_unread()
         self.stream.abort()
 
     def _finish(self, cause: str, linger_s: float) -> None:
@@ -313,7 +329,7 @@ class Connection(StreamHandler):
         self._closing = True
         self._finishing = None
         # Check before the last output, because a reply to it contains no message.
-        self.stream.has_discarded_input |= self.has_unread
+        self.stream.discard_unread()
         self.stream.flush()
         if self.stream.unsent:
             self.stream.write(
@@ -329,6 +345,8 @@ class Connection(StreamHandler):
         if linger_s and not self.stream.has_ended:
             self.stream.shutdown_write()
             self._timers.add(self.site.later(linger_s, self.stream.close))
+        elif self.stream.must_reset:
+            self.stream.abort()
         else:
             self.stream.close()
 
@@ -355,7 +373,7 @@ class Connection(StreamHandler):
         session = self._session
         if session is None or self._closing:
             if data:
-                self.stream.has_discarded_input = True
+                self.stream.discard_input(len(data))
                 self._count_late_data()
             return False
         try:
@@ -366,10 +384,11 @@ class Connection(StreamHandler):
         frames = session.frames
         if not (session.pending or self.stream.has_partial_record) or self._closing:
             self._frame_started_at = None
-        elif self._frame_started_at is None or frames != self._frames:
+        elif self._frame_started_at is None or frames != self.frames:
             self._frame_started_at = self.stream.last_read_at
-        self.stream.adjust_read_size(frames - self._frames)
-        self._frames = frames
+            self._frame_offset = self.stream.bytes_in - (len(data) if frames == self.frames else 1)
+        self.stream.adjust_read_size(frames - self.frames)
+        self.frames = frames
         return session.answers
 
     def _count_late_data(self) -> None:
@@ -565,15 +584,10 @@ class Site:
         #: Set in `Transport.open` if a graceful close means success. Connections are then reset on
         #: close unless the session calls `reset_if_killed(on=False)`.
         self.end_confirms = False
-        #: Set in `Transport.open` if no put is confirmed. A stop then reads the waiting input
-        #: first, so sessions must not subscribe while `is_draining` is true.
-        self.reads_at_stop = False
         self.connections: dict[Connection, None] = {}
         self.per_host: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
         self.is_draining = False
-        #: Whether the stop has discarded input that may contain messages.
-        self.has_discarded_input = False
         self.address: tuple[str, int] | str = ""
         self.url = place.transport
         self._session_factory: Callable[[Connection], Session] | None = None
@@ -729,7 +743,7 @@ class Site:
             asyncio.get_running_loop().remove_reader(sock.fileno())
 
     async def stop_accepting(self) -> None:
-        """Close the listening sockets."""
+        """Stop the event loop from accepting, and remove the file of a Unix socket."""
         if self._pause is not None:
             self._pause.cancel()
         self._ignore_new_connections()
@@ -737,12 +751,28 @@ class Site:
         # whose server closes in between.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        for sock in self._bound:
-            self.network.accept_errors.unregister(sock)
         if self._servers and self.endpoint.path is not None and self._socket_file_id is not None:
             sockets.remove(self.endpoint.path, self._socket_file_id)
-        if self.reads_at_stop and sockets.provider is None and self.has_waiting_clients:
-            self.has_discarded_input = True
+
+    def accept_backlog(self) -> Iterator[socket.socket]:
+        """Yield the clients that are waiting. Raises OSError if no descriptor is free."""
+        if sockets.provider is None:  # otherwise the next process accepts them
+            for sock in self._bound:
+                yield from sockets.accept_waiting(sock)
+
+    async def serve(self, client: socket.socket) -> None:
+        """Create the connection for a socket from `accept_backlog`."""
+        connect = asyncio.get_running_loop().connect_accepted_socket
+        try:
+            await connect(lambda: Connection(self).stream, client)
+        except OSError:  # the client has reset the connection
+            client.close()
+
+    def close_sockets(self) -> bool:
+        """Close the listening sockets, and return whether that has reset waiting clients."""
+        has_refused = sockets.provider is None and self.has_waiting_clients
+        for sock in self._bound:
+            self.network.accept_errors.unregister(sock)
         for server in self._servers:
             server.close()
         for sock in self._bound:  # a pause can end before all of them have a server again
@@ -750,6 +780,7 @@ class Site:
         self.network.free_sockets += len(self._bound)
         self._servers = []
         self._bound = []
+        return has_refused
 
     def forked_in_child(self) -> None:
         """Close inherited sockets, so that clients notice when the parent exits."""
@@ -760,11 +791,9 @@ class Site:
             connection.stream.close_after_fork()
 
     async def drain(self, grace_s: float) -> int:
-        """Close all connections. Return how many had to be aborted after `grace_s` seconds."""
+        """Close all connections within `grace_s` seconds. Return how many had to be aborted."""
         self.is_draining = True
-        if self.network.discards_puts:
-            self.reads_at_stop = False
-        aborted = await Shutdown(self, grace_s, self._grace_ended).run(self._retrying)
+        aborted = await Shutdown(self, grace_s, self._grace_ended, self._retrying).run()
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()
         self._stop_retrying()
@@ -772,13 +801,6 @@ class Site:
         return aborted
 
     def _stop_retrying(self) -> None:
-        if unstored := sum(each.pending_puts for each in self._retrying):
-            _log.warning(
-                "listener %s stopped before it had stored %d received message(s), which may be "
-                "lost. Their senders got no error; check whether they must be sent again",
-                self.url,
-                unstored,
-            )
         for access in list(self._retrying):
             access.retries_puts = False
             self.network.puts.cancel_blocked(access)
@@ -791,11 +813,15 @@ class Site:
         """Register a connection, or return the reason for refusing it."""
         limits, host = self.limits, connection.host
         refusal = None
-        if self.is_draining and not (self.reads_at_stop and self._bound):
-            refusal = "draining"
-        elif self.allow is not None and not self.allow.has(host):
+        if self.allow is not None and not self.allow.has(host):
             refusal = "address"
-        elif self.network.free_sockets <= 0 or (self._excess >= 0 and not self._pause_for_puts()):
+        elif self.network.free_sockets <= 0:
+            refusal = "connections"
+        elif (
+            self.is_draining
+        ):  # the whole backlog is accepted at once, which can exceed the limits
+            connection.broker.stop_deliveries()
+        elif self._excess >= 0 and not self._pause_for_puts():
             refusal = "connections"
         elif host and self.per_host[host] >= limits.connections_per_peer:
             refusal = "connections_per_peer"
@@ -804,7 +830,6 @@ class Site:
             self.emit("connection_refused", connection, reason=refusal)
             return refusal
         self.connections[connection] = None
-        connection.broker.is_stopping = self.is_draining
         self.network.free_sockets -= 1
         self.per_host[host] += 1
         self.count("accepted")
@@ -865,9 +890,6 @@ class Site:
     def remove_connection(self, connection: Connection, cause: str) -> None:
         """Unregister a closed connection and update the statistics."""
         self.connections.pop(connection, None)
-        only_consumes = connection.broker.has_consumed and not connection.broker.has_put
-        if self.is_draining and self.reads_at_stop and not only_consumes:
-            self.has_discarded_input |= connection.stream.has_discarded_input
         if connection.broker.retries_puts and connection.broker.pending_puts:
             self._retrying.add(connection.broker)
         self.network.free_sockets += 1

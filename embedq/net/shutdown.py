@@ -1,7 +1,7 @@
 """The graceful shutdown of one listener.
 
-A publisher whose puts are not confirmed cannot know what to resend. With `Site.reads_at_stop`,
-the listener therefore reads what its clients have already sent before it disconnects them.
+A publisher cannot always know which messages to send again, so every connection is read until its
+input ends, it is quiet, or the grace period is over. Only puts keep a connection from being quiet.
 """
 
 from __future__ import annotations
@@ -9,121 +9,268 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import socket
+from collections import defaultdict
 from collections.abc import Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from embedq.net import sockets
 from embedq.net.access import Access
 
 if TYPE_CHECKING:
     from embedq.net.server import Connection, Site
 
 _log = logging.getLogger("embedq.net")
-#: How long clients that keep sending, and full queues, may delay the shutdown.
-_MAX_DELAY_S: Final = 1.0
-#: How long to wait for the puts of closed connections.
-_PUT_TIMEOUT_S: Final = 1.0
-#: How long to wait for more input, which a client can send only after the listener has read some.
-_QUIET_S: Final = 0.1
+#: How long a connection may store no put. It exceeds the 0.2 s of a TCP retransmission on Linux.
+_QUIET_S: Final = 0.25
+#: How long a client may read none of its output.
+_STALL_S: Final = 1.0
+#: How long to wait after the grace period for the puts that are being committed.
+_COMMIT_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.005
+#: The key with which the shutdown pauses reading.
+_PAUSE: Final = "shutdown"
+
+
+class _Progress:
+    """Records when a sampled value last changed."""
+
+    def __init__(self, value: object = None, changed_at: float = -math.inf) -> None:
+        self._value = value
+        self._changed_at = changed_at
+
+    def age(self, value: object, now: float, *, is_busy: bool = False) -> float:
+        """Return the seconds since `value` last changed or `is_busy` was last true."""
+        if is_busy or value != self._value:
+            self._value, self._changed_at = value, now
+        return now - self._changed_at
+
+
+class _Client:
+    """Decides when to stop reading from one connection, and closes it."""
+
+    def __init__(self, connection: Connection, now: float) -> None:
+        self.connection = connection
+        stream = self._stream = connection.stream
+        idle_s = 0.0 if stream.has_unread else connection.site.now() - stream.last_read_at
+        self._input = _Progress(stream.bytes_in, now - idle_s)
+        self._activity = _Progress(self._activity_state(), now - idle_s)
+        self._output = _Progress()
+        # Once the connection is quiet: the end of the input that had arrived, and the number of
+        # complete frames in that input.
+        self._last_byte: int | None = None
+        self._last_frame: int | None = None
+        self._is_drained = False
+        self.is_aborted = False
+        #: The puts that were given up and that `Site` does not retry.
+        self.unstored = 0
+        stream.resets_if_unread = not connection.is_closing
+
+    def _activity_state(self) -> tuple[int, bool]:
+        """Return what changes with each put, and with the login that precedes the first one."""
+        return self.connection.broker.completed_puts, self.connection.identity is None
+
+    def check(self, now: float) -> None:
+        """Close the connection if there is no reason to keep it."""
+        broker, stream = self.connection.broker, self._stream
+        idle_s = self._activity.age(self._activity_state(), now, is_busy=broker.is_storing)
+        sent = stream.bytes_out - stream.unsent
+        if self._output.age(sent, now, is_busy=not stream.unsent) > _STALL_S:
+            self.abort()
+        elif idle_s <= _QUIET_S or broker.is_storing:
+            self._last_byte = self._last_frame = None
+            stream.resume_reading(_PAUSE)
+            if self.connection.is_closing:
+                self.drain()
+        elif broker.pending_puts:  # their queue is full
+            self.abort()
+        elif self.connection.is_closing or not self._expects_put(now):
+            self.drain(is_quiet=True)
+
+    def _expects_put(self, now: float) -> bool:
+        """Return whether the input that had arrived when the client became quiet may hold a put.
+
+        Later input is ignored, so that polls, pings and acks cannot prolong the shutdown.
+        """
+        connection, stream = self.connection, self._stream
+        stream.resume_reading(_PAUSE)
+        is_sending = self._input.age(stream.bytes_in, now) <= _QUIET_S
+        unread = stream.unread_bytes
+        if self._last_byte is None:
+            self._last_byte = stream.bytes_in + unread
+        if unread and stream.bytes_in < self._last_byte:
+            return True
+        if self._last_frame is None:
+            self._last_frame = connection.frames
+        is_in_last_frame = connection.has_partial_frame and connection.frames == self._last_frame
+        if is_in_last_frame and (is_sending or unread):
+            return True
+        if stream.is_paused or connection.is_suspended:  # the session has requests to process
+            stream.pause_reading(_PAUSE)
+            return True
+        return False
+
+    def drain(self, *, is_quiet: bool = False) -> None:
+        """Stop processing input, and close once the pending operations are answered."""
+        if self._is_drained:
+            return
+        self._is_drained = True
+        self._give_up_input(is_quiet=is_quiet)
+        self.connection.drain()
+
+    def abort(self) -> None:
+        """Close immediately."""
+        if self.is_aborted:
+            return
+        self.is_aborted = True
+        connection, broker = self.connection, self.connection.broker
+        self._give_up_input(is_quiet=False)
+        if broker.pending_puts:
+            connection.reset_if_killed(on=True)
+            self.unstored = 0 if broker.retries_puts else broker.pending_puts
+        connection.abort("drain")
+
+    def _give_up_input(self, *, is_quiet: bool) -> None:
+        """Record the unprocessed input, which is no loss if the client does not publish."""
+        connection, broker, stream = self.connection, self.connection.broker, self._stream
+        stream.resume_reading(_PAUSE)
+        is_cut_off = connection.has_partial_frame and connection.frames == self._last_frame
+        only_polls = is_quiet and connection.frames > 0 and not is_cut_off
+        if not broker.has_put and (broker.has_consumed or only_polls):
+            stream.resets_if_unread = False
+        has_requests = connection.is_suspended or stream.is_paused_for("session")
+        if (has_requests or connection.has_partial_frame) and not connection.is_closing:
+            stream.discard_input(connection.partial_frame_bytes)
 
 
 class Shutdown:
-    """Closes the sockets of a listener within `grace_s` seconds, or until `grace_ended` is set."""
+    """Closes the sockets of a listener within `grace_s` seconds, or until `grace_ended` is set.
 
-    def __init__(self, site: Site, grace_s: float | None, grace_ended: asyncio.Event) -> None:
+    `closed_producers` are the closed connections whose puts are still retried.
+    """
+
+    def __init__(
+        self,
+        site: Site,
+        grace_s: float | None,
+        grace_ended: asyncio.Event,
+        closed_producers: Iterable[Access],
+    ) -> None:
         self._site = site
         self._now = asyncio.get_running_loop().time
-        self._started_at = self._now()
-        self._grace_s = math.inf if grace_s is None else grace_s
+        self._deadline = self._now() + (math.inf if grace_s is None else grace_s)
         self._grace_ended = grace_ended
+        self._closed_producers = closed_producers
+        self._closed_progress: dict[Access, _Progress] = defaultdict(_Progress)
+        self._clients: dict[Connection, _Client] = {}
 
-    async def run(self, closed_producers: Iterable[Access]) -> int:
-        """Return the number of connections that were aborted at the end of the grace period."""
+    async def run(self) -> int:
+        """Return the number of connections that were aborted."""
         site = self._site
-        if site.reads_at_stop:
-            await self._read_waiting_input()
-        else:
-            await site.stop_accepting()
-        await self._drain_connections()
-        remaining = list(site.connections)
-        for connection in remaining:
-            connection.abort("drain")
-        await self._wait_for_puts(closed_producers)
-        if site.has_discarded_input:
-            _log.warning(
-                "listener %s stopped before it had read all input, so messages may be lost. Their "
-                "senders got no error; stop publishers before the listener",
-                site.url,
-            )
-        return len(remaining)
+        site.broker.stop_deliveries()
+        for client in self._open_clients():
+            client.connection.broker.stop_deliveries()
+        refused = await self._accept_waiting_clients()
+        while self._is_in_grace_period():
+            self._check_clients()
+            if not (site.connections or self._closed_producers_progress()):
+                break
+            await asyncio.sleep(_POLL_S)
+        await self._close_remaining()
+        self._log_losses(refused)
+        return sum(each.is_aborted for each in self._clients.values())
 
     def _is_in_grace_period(self) -> bool:
-        return self._now() - self._started_at < self._grace_s and not self._grace_ended.is_set()
+        return self._now() < self._deadline and not self._grace_ended.is_set()
 
-    def _may_delay(self) -> bool:
-        return self._now() - self._started_at < _MAX_DELAY_S and self._is_in_grace_period()
+    def _open_clients(self) -> list[_Client]:
+        """Return the open connections, and start to track the new ones."""
+        for connection in self._site.connections:
+            if connection not in self._clients:
+                self._clients[connection] = _Client(connection, self._now())
+        return [self._clients[each] for each in self._site.connections]
 
-    def _is_stalled(self, producer: Access) -> bool:
-        """Return whether a producer's puts are blocked, and the time to wait for them is over."""
-        return self._site.network.puts.is_blocked(producer) and not self._may_delay()
+    def _check_clients(self) -> None:
+        for client in self._open_clients():
+            client.check(self._now())
+            if self._site.network.discards_puts:
+                client.drain()
 
-    async def _read_waiting_input(self) -> None:
-        """Read from the connected clients and from those in the backlog, and stop accepting."""
+    async def _accept_waiting_clients(self) -> bool:
+        """Accept the backlog and close the listening sockets. Return whether clients remained."""
         site = self._site
-        for connection in site.connections:
-            connection.broker.is_stopping = True
-            connection.broker.end_subscriptions()
-        if sockets.provider is None:  # otherwise the next process accepts the backlog
-            await self._wait_until_quiet()
         await site.stop_accepting()
-        await self._wait_until_quiet()  # includes the clients that were accepted last
-
-    async def _wait_until_quiet(self) -> None:
-        site, quiet_at = self._site, self._now()
-        last_total = None
-        while self._may_delay():
-            total = site.bytes_in + sum(each.stream.bytes_in for each in site.connections)
-            if last_total not in (None, total) or self._expects_input():
-                quiet_at = self._now() + _QUIET_S
-            elif self._now() >= quiet_at:
-                return
-            last_total = total
+        accepted: list[socket.socket] = []
+        while self._is_in_grace_period() and not site.network.discards_puts:
+            if self._accept(accepted) or not (accepted or site.connections):
+                break
+            await asyncio.gather(*map(site.serve, accepted))
+            accepted.clear()
+            self._check_clients()  # closing connections makes room for the other clients
             await asyncio.sleep(_POLL_S)
+        has_refused = site.close_sockets()
+        await asyncio.gather(*map(site.serve, accepted))
+        return has_refused
 
-    def _expects_input(self) -> bool:
-        return self._site.has_waiting_clients or any(
-            each.has_unprocessed or each.stream.is_in_handshake or each.broker.pending_puts
-            for each in self._site.connections
+    def _accept(self, accepted: list[socket.socket]) -> bool:
+        """Append the waiting clients. Return False if there are too many open sockets for all."""
+        room = max(0, self._site.network.free_sockets)
+        try:
+            for client in islice(self._site.accept_backlog(), room):
+                accepted.append(client)  # noqa: PERF402  # an error must not lose the others
+        except OSError:
+            return False
+        return len(accepted) < room
+
+    def _closed_producers_progress(self) -> bool:
+        """Return whether puts of closed connections are still being stored."""
+        now = self._now()
+        return any(
+            each.is_storing
+            or self._closed_progress[each].age(each.completed_puts, now) <= _QUIET_S
+            for each in self._closed_producers
+            if each.pending_puts
         )
 
-    async def _drain_connections(self) -> None:
-        """Wait until all connections have closed, or the grace period has ended."""
-        connections = self._site.connections
-        drained: set[Connection] = set()
-        has_time = True
-        while connections and has_time:
-            has_time = self._is_in_grace_period()
-            for connection in list(connections):
-                broker = connection.broker
-                # Blocked puts get the whole grace period only if they were read before the stop.
-                must_abort = broker.pending_puts == broker.late_puts and self._is_stalled(broker)
-                if connection not in drained:
-                    if self._site.reads_at_stop and connection.has_unprocessed:
-                        if has_time and not must_abort and connection.stream.has_received_eof:
-                            continue
-                        connection.stream.has_discarded_input = True
-                    drained.add(connection)
-                    connection.drain()
-                if must_abort:
-                    connection.abort("drain")
+    async def _close_remaining(self) -> None:
+        """Answer the puts that are being committed, and then abort the open connections."""
+        site, deadline = self._site, self._now() + _COMMIT_TIMEOUT_S
+        for client in self._open_clients():
+            client.drain()
+        while self._has_commits() and self._now() < deadline:  # noqa: ASYNC110  # many sources
             await asyncio.sleep(_POLL_S)
+        if site.connections:
+            await asyncio.sleep(_POLL_S)  # lets the drained connections close
+        for client in self._open_clients():
+            client.abort()
+        while site.connections:  # noqa: ASYNC110  # they close in the next iteration
+            await asyncio.sleep(0)
 
-    async def _wait_for_puts(self, producers: Iterable[Access]) -> None:
-        """Wait for the puts of `producers`, to which each connection is added when it closes."""
-        deadline = self._now() + _PUT_TIMEOUT_S
-        while self._now() < deadline:
-            has_puts = any(each.pending_puts and not self._is_stalled(each) for each in producers)
-            if not (has_puts or self._site.connections):
-                return
-            await asyncio.sleep(_POLL_S)
+    def _has_commits(self) -> bool:
+        producers = [*self._closed_producers, *(each.broker for each in self._site.connections)]
+        is_blocked = self._site.network.puts.is_blocked
+        return any(
+            each.is_storing and not is_blocked(each) for each in producers if each.pending_puts
+        )
+
+    def _log_losses(self, has_refused: bool) -> None:  # noqa: FBT001
+        site, clients = self._site, self._clients.values()
+        streams = [each.stream for each in self._clients if each.stream.must_reset]
+        if (streams or has_refused) and not site.network.discards_puts:
+            _log.warning(
+                "listener %s stopped before it had read all input, so messages may be lost. It "
+                "reset %d connection(s) with at least %d unread byte(s)%s; stop publishers "
+                "before the listener, keep room in their queues, or raise the grace period",
+                site.url,
+                len(streams),
+                sum(each.discarded_bytes for each in streams),
+                ", and those that it had not accepted" if has_refused else "",
+            )
+        unstored = sum(each.unstored for each in clients)
+        if unstored := unstored + sum(each.pending_puts for each in self._closed_producers):
+            _log.warning(
+                "listener %s stopped before it had stored %d received message(s), which may be "
+                "lost. Check whether they must be sent again",
+                site.url,
+                unstored,
+            )

@@ -6,7 +6,7 @@ import errno
 import os
 import socket
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -137,6 +137,17 @@ def _keep_alive(sock: socket.socket) -> None:
 def _listen(sock: socket.socket) -> None:
     sock.setblocking(False)
     sock.listen(BACKLOG)
+
+
+def accept_waiting(sock: socket.socket) -> Iterator[socket.socket]:
+    """Yield the connections in the backlog of a listening socket. Raises OSError."""
+    for _ in range(2 * BACKLOG):  # some systems allow more than was requested
+        try:
+            yield sock.accept()[0]
+        except BlockingIOError:
+            return
+        except ConnectionError:  # the client has reset the connection
+            continue
 
 
 def _bind_path(path: str) -> socket.socket:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from embedq.net.tls import TLSError, TLSLayer
-from embedq.platform.sockets import has_readable_bytes, has_received_eof, reset_at_close
+from embedq.platform.sockets import readable_bytes, reset_at_close
 
 
 class StreamHandler:
@@ -183,7 +183,11 @@ class Stream(asyncio.BufferedProtocol):
         self.last_read_at = self.last_write_at = now()
         #: Whether the client has sent EOF.
         self.has_ended = False
+        #: Whether input will not be processed, and a lower bound on its size.
         self.has_discarded_input = False
+        self.discarded_bytes = self._dropped_bytes = 0
+        #: Whether to close with a reset after discarding input, so that the client notices.
+        self.resets_if_unread = False
 
     @property
     def is_open(self) -> bool:
@@ -205,16 +209,31 @@ class Stream(asyncio.BufferedProtocol):
         """Whether input is waiting in the kernel or in a partial TLS record."""
         if self._transport is None or self.has_ended:
             return False
-        if self.has_partial_record:
-            return True
-        sock = self._transport.get_extra_info("socket")
-        return sock is not None and sock.fileno() >= 0 and has_readable_bytes(sock.fileno())
+        return self.has_partial_record or self.unread_bytes > 0
 
     @property
-    def has_received_eof(self) -> bool:
-        """Whether the client's EOF is known to have reached the kernel, even if it is unread."""
-        sock = None if self._transport is None else self._transport.get_extra_info("socket")
-        return sock is not None and sock.fileno() >= 0 and has_received_eof(sock.fileno())
+    def unread_bytes(self) -> int:
+        """The number of bytes that are waiting in the kernel."""
+        if self._transport is None or self.has_ended:
+            return 0
+        sock = self._transport.get_extra_info("socket")
+        return 0 if sock is None or sock.fileno() < 0 else readable_bytes(sock.fileno())
+
+    @property
+    def must_reset(self) -> bool:
+        """Whether input was discarded while `resets_if_unread` is set."""
+        return self.resets_if_unread and self.has_discarded_input
+
+    def discard_input(self, read_bytes: int = 0) -> None:
+        """Record that the unread input, and `read_bytes` before it, will not be processed."""
+        self.has_discarded_input = True
+        self._dropped_bytes += read_bytes
+        self.discarded_bytes = max(self.discarded_bytes, self._dropped_bytes + self.unread_bytes)
+
+    def discard_unread(self) -> None:
+        """Call `discard_input` if there is unread input."""
+        if self.has_unread:
+            self.discard_input()
 
     @property
     def is_in_handshake(self) -> bool:
@@ -290,6 +309,10 @@ class Stream(asyncio.BufferedProtocol):
     def is_paused(self) -> bool:
         """Whether reading is paused."""
         return bool(self._pause_reasons)
+
+    def is_paused_for(self, reason: str) -> bool:
+        """Return whether `reason` is one of the reasons for which reading is paused."""
+        return reason in self._pause_reasons
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
         """Return the buffer for the next read."""
@@ -404,6 +427,8 @@ class Stream(asyncio.BufferedProtocol):
     def abort(self) -> None:
         """Close immediately."""
         if self._transport is not None:
+            if self.must_reset:
+                self.reset_if_killed(on=True)
             self._transport.abort()
 
     def reset_if_killed(self, *, on: bool) -> None:
@@ -422,7 +447,7 @@ class Stream(asyncio.BufferedProtocol):
         if self._transport is None:
             return  # the connection was refused
         if exc is not None:
-            self.has_discarded_input |= self.has_unread
+            self.discard_unread()
         self._transport = None  # the callbacks below must not close it again
         if self._output is not None:
             self._written = self._output.written

@@ -10,9 +10,10 @@ import trustme
 
 from embedq import Broker
 from embedq.app.listeners import BrokerListener
-from embedq.net import NetLimits, sockets
+from embedq.net import NetLimits, shutdown, sockets
 from tests.net.lines import LINES
 from tests.net.loop_errors import loop_errors  # noqa: F401
+from tests.net.stopping import HOUR, UNREAD, UNSTORED
 
 
 @pytest.fixture
@@ -57,3 +58,25 @@ def certs(tmp_path_factory):
         issued = authority.issue_cert("localhost", common_name=f"anna-{number}")
         issued.private_key_and_cert_chain_pem.write_to_path(str(folder / f"pair-{number}.pem"))
     return folder
+
+
+@pytest.fixture
+def set_quiet(monkeypatch):
+    """Remove the time limits of a stop, so that no result depends on the speed of the machine.
+
+    A client is then quiet as soon as its input is processed, unless the test sets another time.
+    """
+    monkeypatch.setattr(shutdown, "_STALL_S", HOUR)
+    monkeypatch.setattr(shutdown, "_COMMIT_TIMEOUT_S", HOUR)
+    monkeypatch.setattr(shutdown, "_QUIET_S", 0)
+    return lambda seconds: monkeypatch.setattr(shutdown, "_QUIET_S", seconds)
+
+
+@pytest.fixture
+def warnings(caplog):
+    """Return the listeners' log messages, with the two expected ones abbreviated."""
+
+    def abbreviate(text):
+        return next((each for each in (UNREAD, UNSTORED) if each in text), text)
+
+    return lambda: [abbreviate(x.getMessage()) for x in caplog.records if x.name == "embedq.net"]

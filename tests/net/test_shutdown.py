@@ -10,6 +10,7 @@ import pytest
 from embedq import Broker
 from embedq.app import listeners
 from embedq.app.listeners import BrokerListener
+from embedq.net import shutdown
 from embedq.net.queues import QueueResolver
 from tests.conformance.transport_suite import dial, reset
 from tests.net.client import Client
@@ -18,6 +19,11 @@ from tests.platforms import needs_reset
 from tests.polling import wait_until
 
 HOUR = 3_600
+
+
+@pytest.fixture(autouse=True)
+def _wait_for_stalled_clients(monkeypatch):
+    monkeypatch.setattr(shutdown, "_STALL_S", HOUR)
 
 
 def stalled_client(broker: Broker) -> tuple[BrokerListener, socket.socket]:
@@ -75,6 +81,16 @@ def test_ending_the_grace_period_aborts_remaining_clients(tmp_path):
     end_grace_period(broker)
     drained.join(60)
     assert not drained.is_alive()
+    assert listener.cut == 1
+    client.close()
+
+
+def test_client_that_does_not_read_is_aborted_before_the_grace_period_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutdown, "_STALL_S", 0.01)
+    broker = Broker(tmp_path / "q.db")
+    broker.start()
+    listener, client = stalled_client(broker)
+    broker.stop(HOUR)
     assert listener.cut == 1
     client.close()
 

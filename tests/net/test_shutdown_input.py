@@ -1,9 +1,8 @@
-"""A stopping listener stores the input of publishers that get no confirmation."""
+"""When a stopping listener reads, waits and warns. See also test_shutdown_protocols.py."""
 
 from __future__ import annotations
 
-import asyncio
-import select
+import io
 import socket
 import ssl
 import threading
@@ -12,7 +11,8 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from embedq import Broker
-from embedq.net import TLS, NetLimits, shutdown, sockets
+from embedq.errors import StoreBusy
+from embedq.net import TLS, NetLimits, sockets
 from embedq.net.puts import PutBatcher
 from embedq.net.stream import Stream
 from embedq_transports.phpmq import wire as phpmq
@@ -20,42 +20,31 @@ from embedq_transports.sspq import wire as sspq
 from tests.conformance.transport_suite import dial, pending_puts, reset
 from tests.net.client import context
 from tests.net.consuming import consume
+from tests.net.stopping import (
+    HOUR,
+    UNREAD,
+    UNSTORED,
+    begin_stop,
+    keeps_waiting,
+    send_at_stop,
+    stop,
+)
 from tests.platforms import needs_reset
 from tests.polling import async_wait_until, wait_until
 from tests.transports.phpmq.dialect import PhpmqDialect
 from tests.transports.sspq.dialect import SspqDialect
 from tests.transports.tmq.dialect import TmqWithoutIds
 
-HOUR = 3_600
+pytestmark = pytest.mark.usefixtures("set_quiet")
+
 #: More than a few reads, and less than the socket buffers.
 BODIES = [b"%0200d" % number for number in range(100)]
 LIMITS = NetLimits(pending_puts=4, frame_s=0, login_s=0)
-UNREAD, UNSTORED = "read all input", "had stored"
-detects_eof = pytest.mark.skipif(not hasattr(select, "POLLRDHUP"), reason="only on Linux")
 
 
 @pytest.fixture(params=[SspqDialect, PhpmqDialect])
 def dialect(request):
     return request.param()
-
-
-@pytest.fixture(autouse=True)
-def set_delay(monkeypatch):
-    """Remove the time limits, so that no result depends on the speed of the machine."""
-    monkeypatch.setattr(shutdown, "_MAX_DELAY_S", HOUR)
-    monkeypatch.setattr(shutdown, "_PUT_TIMEOUT_S", HOUR)
-    monkeypatch.setattr(shutdown, "_QUIET_S", 0)
-    return lambda seconds: monkeypatch.setattr(shutdown, "_MAX_DELAY_S", seconds)
-
-
-@pytest.fixture
-def warnings(caplog):
-    """Return the listeners' log messages, with the two expected ones abbreviated."""
-
-    def abbreviate(text):
-        return next((each for each in (UNREAD, UNSTORED) if each in text), text)
-
-    return lambda: [abbreviate(x.getMessage()) for x in caplog.records if x.name == "embedq.net"]
 
 
 @pytest.fixture
@@ -81,30 +70,6 @@ def encode(dialect, bodies):
     return b"".join(phpmq.encode(phpmq.Publish(b"q", each), phpmq.Form()) for each in bodies)
 
 
-def send_at_stop(listener, send):
-    """Call `send` on the listener thread, so that its input is unread when the stop begins."""
-    site = listener.inner._site
-    drain = site.drain
-
-    async def send_and_drain(grace_s):
-        send()
-        return await drain(grace_s)
-
-    site.drain = send_and_drain
-
-
-def begin_stop(listener, send=lambda: None, grace=HOUR):
-    site = listener.inner._site
-    send_at_stop(listener, send)
-    listener.inner.begin_drain(grace)
-    wait_until(lambda: site.is_draining)
-
-
-def stop(listener, send=lambda: None, grace=HOUR):
-    begin_stop(listener, send, grace)
-    listener.close()
-
-
 def send_and_close(client, data):
     with client:
         client.sendall(data)
@@ -112,17 +77,6 @@ def send_and_close(client, data):
 
 def stored(broker):
     return [each.body for each in broker.queue("q", bytes).peek(len(BODIES) + 1)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("role", ["client", "host"])
-def test_unread_input_is_stored(location, dialect, connect, warnings, role):
-    with Broker(location) as host, Broker(location) as other:
-        listener = (host if role == "host" else other).listen(dialect.url, limits=LIMITS)
-        client = connect(listener)
-        stop(listener, lambda: client.sendall(encode(dialect, BODIES)))
-        assert stored(host) == BODIES
-    assert warnings() == []
 
 
 def test_clients_in_the_backlog_are_accepted(broker, dialect, warnings):
@@ -207,12 +161,8 @@ def test_backlog_of_a_shared_socket_is_left(broker, dialect, connect, warnings, 
     assert warnings() == []
 
 
-@pytest.mark.parametrize("delay", [HOUR, pytest.param(0, marks=detects_eof)])
 @pytest.mark.parametrize("is_tls", [True, False])
-def test_input_of_a_closed_client_is_stored(
-    broker, dialect, connect, warnings, set_delay, certs, *, delay, is_tls
-):
-    set_delay(delay)
+def test_input_of_a_closed_client_is_stored(broker, dialect, connect, warnings, certs, *, is_tls):
     tls = TLS(certs / "pair-1.pem") if is_tls else None
     listener = broker.listen(dialect.url, limits=LIMITS, tls=tls)
     client = connect(listener, context(certs) if is_tls else None)
@@ -221,7 +171,8 @@ def test_input_of_a_closed_client_is_stored(
     assert warnings() == []
 
 
-def test_waiting_handshake_is_completed(broker, dialect, connect, warnings, certs):
+def test_waiting_handshake_is_completed(broker, dialect, connect, warnings, certs, set_quiet):
+    set_quiet(HOUR)
     listener = broker.listen(dialect.url, tls=TLS(certs / "pair-1.pem"))
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = context(certs).wrap_bio(incoming, outgoing, server_hostname="localhost")
@@ -235,46 +186,40 @@ def test_waiting_handshake_is_completed(broker, dialect, connect, warnings, cert
             tls.do_handshake()
     assert keeps_waiting(listener)
     tls.write(encode(dialect, [b"x"]))
-    client.sendall(outgoing.read())
+    send_and_close(client, outgoing.read())
     listener.close()
     assert stored(broker) == [b"x"]
     assert warnings() == []
 
 
-def keeps_waiting(listener):
-    """Return whether the stop is still in progress after several of its checks."""
-    for _ in range(5):
-        listener.inner._network.run(asyncio.sleep(shutdown._POLL_S))
-    return not listener.inner._draining.done()
-
-
 @pytest.mark.parametrize("is_tls", [True, False])
 def test_idle_connection_does_not_delay_the_stop(
-    broker, dialect, connect, warnings, certs, monkeypatch, *, is_tls
+    broker, dialect, connect, warnings, certs, set_quiet, *, is_tls
 ):
-    monkeypatch.setattr(shutdown, "_QUIET_S", HOUR)
+    set_quiet(HOUR)
     listener = broker.listen(dialect.url, tls=TLS(certs / "pair-1.pem") if is_tls else None)
     connect(listener)
+    (connection,) = listener.inner._site.connections
+    connection.stream.last_read_at -= 2 * HOUR
     stop(listener)
     assert (listener.cut, warnings()) == (0, [])
 
 
-@pytest.mark.parametrize("eof", ["not sent", "not detected"])
-def test_input_without_eof_is_cut_off(
-    broker, dialect, connect, warnings, set_delay, monkeypatch, *, eof
-):
-    set_delay(0)
-    listener = broker.listen(dialect.url, limits=LIMITS)
-    client, send = connect(listener), socket.socket.sendall
-    if eof == "not detected":
-        monkeypatch.delattr(select, "POLLRDHUP", raising=False)
-        send = send_and_close
-    stop(listener, lambda: send(client, encode(dialect, BODIES)))
-    assert warnings() == [UNREAD]
+def test_frame_that_keeps_arriving_is_read_to_its_end(broker, dialect, connect, monkeypatch):
+    def send_next(stream, count):
+        client.sendall(parts.read(1_000))
+        buffer_updated(stream, count)
+
+    listener, body = broker.listen(dialect.url), b"x" * 300_000
+    client, parts = connect(listener), io.BytesIO(encode(dialect, [body]))
+    buffer_updated = Stream.buffer_updated
+    monkeypatch.setattr(Stream, "buffer_updated", send_next)
+    stop(listener, lambda: client.sendall(parts.read(1_000)))
+    assert stored(broker) == [body]
 
 
-def test_input_in_transit_is_awaited(broker, dialect, connect, warnings, set_delay, monkeypatch):
-    monkeypatch.setattr(shutdown, "_QUIET_S", HOUR)
+def test_input_in_transit_is_awaited(broker, dialect, connect, warnings, set_quiet):
+    set_quiet(HOUR)
     listener = broker.listen(dialect.url)
     client = connect(listener)
     begin_stop(listener, lambda: client.sendall(encode(dialect, [b"first"])))
@@ -282,12 +227,13 @@ def test_input_in_transit_is_awaited(broker, dialect, connect, warnings, set_del
     assert keeps_waiting(listener)
     client.sendall(encode(dialect, [b"second"]))
     wait_until(lambda: stored(broker) == [b"first", b"second"])
-    set_delay(0)
+    set_quiet(0)
     listener.close()
     assert warnings() == []
 
 
-def test_sspq_request_of_a_half_closed_client_is_refused(broker, connect):
+def test_sspq_request_of_a_half_closed_client_is_refused(broker, connect, set_quiet):
+    set_quiet(HOUR)
     listener = broker.listen(SspqDialect.url)
     client, other = connect(listener), connect(listener)
     client.sendall(sspq.encode(sspq.Receive()))
@@ -300,7 +246,8 @@ def test_sspq_request_of_a_half_closed_client_is_refused(broker, connect):
     assert response == sspq.encode(sspq.NoReceive())
 
 
-def test_ending_the_grace_period_stops_the_reading(broker, dialect, connect, warnings):
+def test_ending_the_grace_period_stops_the_reading(broker, dialect, connect, warnings, set_quiet):
+    set_quiet(HOUR)
     listener = broker.listen(dialect.url)
     client = connect(listener)
     begin_stop(listener, lambda: client.sendall(dialect.fragment))
@@ -310,34 +257,48 @@ def test_ending_the_grace_period_stops_the_reading(broker, dialect, connect, war
     assert warnings() == [UNREAD]
 
 
-def test_queue_that_fills_ends_the_reading(broker, dialect, connect, warnings, set_delay):
-    broker.queue("q", bytes, max_length=2).stats()
+def test_put_from_before_the_stop_does_not_wait_for_room(broker, dialect, connect, warnings):
+    listener = broker.listen(dialect.url)
+    block_a_put(broker, dialect, listener, connect(listener))
+    stop(listener)
+    assert (stored(broker), warnings()) == ([b"first"], [UNSTORED])
+
+
+def test_stop_waits_for_the_end_of_an_outage(broker, dialect, connect, warnings, monkeypatch):
+    commit, is_up = PutBatcher._commit, threading.Event()
+
+    async def refuse(*args):
+        return await commit(*args) if is_up.is_set() else StoreBusy("planted")
+
+    monkeypatch.setattr(PutBatcher, "_commit", refuse)
     listener = broker.listen(dialect.url, limits=LIMITS)
     client = connect(listener)
     begin_stop(listener, lambda: send_and_close(client, encode(dialect, BODIES)))
-    wait_until(lambda: stored(broker) == BODIES[:2])
-    set_delay(0)
-    listener.close()
-    assert warnings() == [UNREAD, UNSTORED]
-
-
-def test_put_from_before_the_stop_waits_for_capacity(
-    broker, dialect, connect, warnings, set_delay
-):
-    set_delay(0)
-    queue = broker.queue("q", bytes, max_length=1)
-    queue.put(b"first")
-    listener = broker.listen(dialect.url)
-    connect(listener).sendall(encode(dialect, [b"second"]))
-    wait_until(lambda: pending_puts(listener))
-    begin_stop(listener)
     assert keeps_waiting(listener)
-    assert consume(queue, 2) == [b"first", b"second"]
+    is_up.set()
     listener.close()
-    assert warnings() == []
+    assert (stored(broker), warnings()) == (BODIES, [])
 
 
-def test_consumers_can_ack_but_get_no_further_message(broker, dialect, connect, warnings):
+@pytest.mark.parametrize("limit", ["connections", "connections_per_peer", "sockets"])
+def test_backlog_beyond_a_limit_is_accepted(broker, dialect, warnings, limit):
+    limits = NetLimits() if limit == "sockets" else NetLimits(**{limit: 2})
+    listener = broker.listen(dialect.url, limits=limits)
+    if limit == "sockets":
+        listener.inner._network.free_sockets = 2
+
+    def publish():
+        for body in BODIES[:9]:
+            send_and_close(dial(listener), encode(dialect, [body]))
+
+    stop(listener, publish)
+    assert (sorted(stored(broker)), warnings()) == (BODIES[:9], [])
+
+
+def test_consumers_can_ack_but_get_no_further_message(
+    broker, dialect, connect, warnings, set_quiet
+):
+    set_quiet(HOUR)
     queue = broker.queue("q", bytes)
     queue.put(b"held")
     listener = broker.listen(dialect.url)
@@ -351,17 +312,11 @@ def test_consumers_can_ack_but_get_no_further_message(broker, dialect, connect, 
         wait_until(lambda: queue.stats().stored == 1)
         assert keeps_waiting(listener)
         publisher.sendall(data[-1:])
+        wait_until(lambda: queue.stats().stored == 2)
+        set_quiet(0)
         listener.close()
         assert b"ready" not in old.socket.recv(1 << 16) + new.socket.recv(1 << 16)
     assert consume(queue, 2) == [b"ready", b"last"]
-    assert warnings() == []
-
-
-def test_phpmq_with_receipts_leaves_waiting_input(broker, connect, warnings):
-    listener = broker.listen(PhpmqDialect.url, receipts=True, limits=LIMITS)
-    client = connect(listener)
-    stop(listener, lambda: client.sendall(encode(PhpmqDialect(), BODIES)))
-    assert len(stored(broker)) < len(BODIES)
     assert warnings() == []
 
 
@@ -403,54 +358,59 @@ def block_a_put(broker, dialect, listener, client):
     return queue
 
 
-def test_reading_continues_while_a_put_is_pending(broker, dialect, connect, warnings):
+def test_full_queue_that_is_being_consumed_gets_all_messages(
+    broker, dialect, connect, warnings, set_quiet
+):
+    set_quiet(HOUR)
     listener = broker.listen(dialect.url)
     client = connect(listener)
     queue = block_a_put(broker, dialect, listener, client)
     begin_stop(listener)
     assert keeps_waiting(listener)
-    client.sendall(encode(dialect, [b"third"]))
+    send_and_close(client, encode(dialect, [b"third"]))
     assert consume(queue, 3) == [b"first", b"second", b"third"]
     listener.close()
     assert warnings() == []
 
 
-@pytest.mark.parametrize("end", ["stored", "aborted"])
-@pytest.mark.parametrize("limit", [1, 4], ids=["paused", "reading"])
-def test_input_of_a_drained_connection_is_logged(
-    broker, dialect, connect, warnings, set_delay, *, limit, end
+@needs_reset
+def test_input_of_a_drained_connection_is_reset_and_logged(
+    broker, dialect, connect, warnings, monkeypatch
 ):
-    set_delay(0)
-    listener = broker.listen(dialect.url, limits=NetLimits(pending_puts=limit))
+    commit, proceed = PutBatcher._commit, threading.Event()
+
+    async def commit_later(*args):
+        await async_wait_until(proceed.is_set)
+        return await commit(*args)
+
+    listener = broker.listen(dialect.url)
     client = connect(listener)
-    queue = block_a_put(broker, dialect, listener, client)
+    monkeypatch.setattr(PutBatcher, "_commit", commit_later)
+    client.sendall(encode(dialect, [b"first"]))
+    wait_until(lambda: pending_puts(listener))
     (connection,) = listener.inner._site.connections
-    begin_stop(listener)
+    begin_stop(listener, grace=0)
     wait_until(lambda: connection.is_closing)
-    bytes_in = connection.stream.bytes_in
-    client.sendall(encode(dialect, [b"third"]))
-    wait_until(lambda: connection.stream.bytes_in > bytes_in or connection.has_unread)
-    expected = [UNREAD]
-    if end == "stored":
-        assert consume(queue, 2) == [b"first", b"second"]
-    else:
-        listener.inner.end_grace_period()
-        expected.append(UNSTORED)
+    client.sendall(encode(dialect, [b"second"]))
+    wait_until(lambda: connection.stream.has_discarded_input)
+    proceed.set()
     listener.close()
-    assert warnings() == expected
+    with pytest.raises(ConnectionError):
+        client.recv(1)
+    assert (stored(broker), warnings()) == ([b"first"], [UNREAD])
 
 
 def test_client_that_connects_as_the_socket_closes_is_logged(broker, dialect, warnings):
     listener = broker.listen(dialect.url)
     site = listener.inner._site
-    ignore_new_connections = site._ignore_new_connections
+    close_sockets = site.close_sockets
 
-    def ignore_and_publish():
-        ignore_new_connections()
+    def publish_and_close():
         send_and_close(dial(listener), encode(dialect, [b"x"]))
         wait_until(lambda: site.has_waiting_clients)
+        return close_sockets()
 
-    site._ignore_new_connections = ignore_and_publish
+    site.close_sockets = publish_and_close
     stop(listener)
     assert warnings() == [UNREAD]
 
@@ -462,13 +422,18 @@ sspq_requests = pytest.mark.parametrize(
 
 
 @sspq_requests
-def test_sspq_request_is_refused_after_the_reading(broker, connect, warnings, packet, dead):
+def test_sspq_request_is_refused_after_the_reading(
+    broker, connect, warnings, set_quiet, packet, dead
+):
+    set_quiet(HOUR)
     listener = broker.listen(SspqDialect.url, dead=dead)
     client, data = connect(listener), encode(SspqDialect(), [b"x"])
     begin_stop(listener, lambda: client.sendall(sspq.encode(packet) + data[:-1]))
     wait_until(lambda: listener.stats.bytes_in)
     bytes_out = listener.stats.bytes_out
     client.sendall(data[-1:])
+    wait_until(lambda: stored(broker))
+    set_quiet(0)
     listener.close()
     assert bytes_out == 0
     assert client.recv(1 << 16) == sspq.encode(sspq.NoReceive())
@@ -487,7 +452,8 @@ def test_sspq_requests_of_a_closed_client_discard_no_input(
     assert warnings() == []
 
 
-def test_waiting_sspq_request_gets_no_dead_letter(broker, connect):
+def test_waiting_sspq_request_gets_no_dead_letter(broker, connect, set_quiet):
+    set_quiet(HOUR)
     queue = broker.queue("q", bytes)
     queue.put(b"x")
     listener, running = broker.listen(SspqDialect.url), broker.listen(SspqDialect.url)
@@ -498,16 +464,15 @@ def test_waiting_sspq_request_gets_no_dead_letter(broker, connect):
     other.sendall(sspq.encode(sspq.DeadReceive()))
     queue.get().reject("invalid")
     wait_until(lambda: listener.stats.bytes_out or running.stats.bytes_out)
-    publisher.close()
+    set_quiet(0)
     assert client.recv(1 << 16) == sspq.encode(sspq.NoReceive())
     assert other.recv(1 << 16) == sspq.encode(sspq.Send(b"x", 0))
 
 
 @pytest.mark.parametrize(("bodies", "expected"), [([], []), ([b"x"], [UNREAD])])
 def test_input_of_a_consumer_is_logged_only_if_it_has_put(
-    broker, dialect, warnings, set_delay, bodies, expected
+    broker, dialect, warnings, bodies, expected
 ):
-    set_delay(0)
     broker.queue("q", bytes).put(b"held")
     listener = broker.listen(dialect.url)
     with closing(dialect.connect(listener)) as consumer:
@@ -519,8 +484,7 @@ def test_input_of_a_consumer_is_logged_only_if_it_has_put(
     assert warnings() == expected
 
 
-def test_input_of_a_dead_letter_consumer_is_not_logged(broker, connect, warnings, set_delay):
-    set_delay(0)
+def test_input_of_a_dead_letter_consumer_is_not_logged(broker, connect, warnings):
     queue = broker.queue("q", bytes)
     queue.put(b"x")
     queue.get().reject("invalid")

@@ -190,12 +190,11 @@ def test_fault_is_reported_once_with_the_offending_bytes(broker, connect):
 def test_many_failed_publishes_report_one_fault(broker, connect):
     faults = []
     broker.on("connection_faulty", lambda notice: faults.append(notice.fields["reason"]))
-    broker.queue("full", max_length=1, when_full="reject")
-    client = connect()
-    client.socket.sendall(client.publishing(b"full", b"x") * 20)
+    client = connect(create=False)
+    client.socket.sendall(client.publishing(b"missing", b"x") * 20)
     assert client.is_closed()
     wait_until(lambda: faults)
-    assert faults == ["queue_full"]
+    assert faults == ["queue_not_found"]
 
 
 @pytest.mark.parametrize("how", ["ack", "move_to_dead"])

@@ -30,7 +30,6 @@ class PhpmqTransport:
     def open(self, site: Site) -> Callable[[Connection], Session]:
         """Return the session factory. Raises InvalidOption."""
         config = read_config(site.options, site)
-        site.reads_at_stop = not config.receipts
         return lambda connection: PhpmqSession(connection, config)
 
 

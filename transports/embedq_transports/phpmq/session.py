@@ -216,7 +216,7 @@ class PhpmqSession(Session):
         """Release the held messages, then subscribe with the new window."""
         for queue in self._close_windows(event):
             self._windows.pop(queue).release()
-        if event.window and not (self._has_ended or self._connection.site.is_draining):
+        if event.window and not self._has_ended:
             self._windows[event.queue] = self._broker.subscribe(
                 from_wire(event.queue),
                 partial(self._deliver, event.queue),

@@ -31,7 +31,6 @@ class SspqTransport:
             hold_s=options.seconds("hold", 0.0),
         )
 
-        site.reads_at_stop = True
         site.before_accept(partial(site.broker.declare, queue))
         return lambda connection: SspqSession(connection, config)
 

@@ -132,11 +132,6 @@ class Registry:
             if channel is not None:
                 self.ensure_queue(channel, parts[1], name)
 
-    def drain(self) -> None:
-        """Stop all deliveries because the listener is shutting down."""
-        for channel in self.channels.values():
-            channel.close()
-
     def client(self, client_id: bytes) -> Member | None:
         """Return a connected client, or None."""
         return self._clients.get(client_id)

@@ -85,7 +85,7 @@ class TmqSession(Session):
         self._wire = ServerWire(registry.config.limits, order=registry.config.order)
         self._handler: FrameHandler | None = None
         self._events: deque[Event] = deque()
-        self._suspended = False  # A login, refresh or command is running; later frames wait.
+        self.is_suspended = False  # A login, refresh or command is running; later frames wait.
         self._eof = self._closing = self._terminate_pending = False
         self._last_activity = connection.site.now()
         self._pinged = self._processing = False
@@ -110,7 +110,6 @@ class TmqSession(Session):
 
     def draining(self) -> None:
         """Stop processing frames, and send Terminate once pending puts are stored."""
-        self._registry.drain()
         self._events.clear()
         self._closing = True
         self._send_terminate()
@@ -138,7 +137,7 @@ class TmqSession(Session):
             self._send_terminate()
         self._processing = True
         try:
-            while self._events and not (self._suspended or self._closing):
+            while self._events and not (self.is_suspended or self._closing):
                 event = self._events[0]
                 if self.pending_puts and self._must_wait(event):
                     break
@@ -150,7 +149,7 @@ class TmqSession(Session):
             self._connection.pause_reading()
             return
         self._connection.resume_reading()
-        if self._eof and not (self._suspended or self._closing):
+        if self._eof and not (self.is_suspended or self._closing):
             self._finish("end")
 
     def _must_wait(self, event: Event) -> bool:
@@ -228,7 +227,7 @@ class TmqSession(Session):
 
     def suspend(self) -> Callable[[Callable[[], object]], None]:
         """Suspend frame processing. The returned function runs a callback, then resumes."""
-        self._suspended = True
+        self.is_suspended = True
 
         def resume(callback: Callable[[], object]) -> None:
             self._connection.run_callback(partial(self._resume, callback))
@@ -236,7 +235,7 @@ class TmqSession(Session):
         return resume
 
     def _resume(self, callback: Callable[[], object]) -> None:
-        self._suspended = False
+        self.is_suspended = False
         if not self._closing:
             callback()
             self.process()

@@ -71,11 +71,11 @@ class ZbusSession(Session):
         self.is_websocket = self._sends_frames = False
         self._reading_paused = self._processing = False
         # Whether later requests must wait for a running operation.
-        self._suspended = not registry.metadata.is_loaded
+        self.is_suspended = not registry.metadata.is_loaded
         self.pending_puts = PendingPuts(connection)
         self._cause = "end"
         self._eof = self._draining = self._closing = False
-        if self._suspended:
+        if self.is_suspended:
             registry.metadata.when_loaded(lambda: connection.run_callback(self.resume))
         if not self._requires_auth:
             connection.admit(ANYBODY)
@@ -97,7 +97,7 @@ class ZbusSession(Session):
         self._eof = True
         self._events += self._wire.end()
         self._process()
-        return bool(self._events or self._outstanding or self._suspended or self.pending_puts)
+        return bool(self._events or self._outstanding or self.is_suspended or self.pending_puts)
 
     def draining(self) -> None:
         """Stop accepting requests, and close once the running ones have completed."""
@@ -123,7 +123,7 @@ class ZbusSession(Session):
         try:
             while (
                 events
-                and not self._suspended
+                and not self.is_suspended
                 and not self._closing
                 and len(outstanding) < _MAX_OUTSTANDING
             ):
@@ -170,7 +170,7 @@ class ZbusSession(Session):
         """Continue after an operation completes, and close if nothing else remains."""
         if self._events or self._reading_paused:
             self._process()
-        if self._events or self._outstanding or self._suspended or self.pending_puts:
+        if self._events or self._outstanding or self.is_suspended or self.pending_puts:
             return
         if self._draining and not self._closing and self._sends_frames:
             self._closing = True
@@ -270,7 +270,7 @@ class ZbusSession(Session):
             return signed(secret)
 
         def on_identity(identity: Identity | None) -> None:
-            self._suspended = False
+            self.is_suspended = False
             if identity is not None:
                 self.run(request)
             else:
@@ -283,7 +283,7 @@ class ZbusSession(Session):
                 request.complete(text_response(403, text, message.text("id")))
             self.advance()
 
-        self._suspended = True
+        self.is_suspended = True
         self.connection.login(Credentials(key or "", b"", verify), on_identity)
 
     def run(self, request: RequestContext) -> None:
@@ -299,11 +299,11 @@ class ZbusSession(Session):
 
     def suspend(self) -> None:
         """Make later requests wait until resume() is called."""
-        self._suspended = True
+        self.is_suspended = True
 
     def resume(self) -> None:
         """Resume processing after suspend()."""
-        self._suspended = False
+        self.is_suspended = False
         self.advance()
 
     def encode(
