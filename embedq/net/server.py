@@ -587,7 +587,7 @@ class Site:
         self.connections: dict[Connection, None] = {}
         self.per_host: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
-        self.is_draining = False
+        self.is_draining = self._is_drained = False
         self.address: tuple[str, int] | str = ""
         self.url = place.transport
         self._session_factory: Callable[[Connection], Session] | None = None
@@ -794,6 +794,7 @@ class Site:
         """Close all connections within `grace_s` seconds. Return how many had to be aborted."""
         self.is_draining = True
         aborted = await Shutdown(self, grace_s, self._grace_ended, self._retrying).run()
+        self._is_drained = True
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()
         self._stop_retrying()
@@ -813,7 +814,9 @@ class Site:
         """Register a connection, or return the reason for refusing it."""
         limits, host = self.limits, connection.host
         refusal = None
-        if self.allow is not None and not self.allow.has(host):
+        if self._is_drained:
+            refusal = "draining"
+        elif self.allow is not None and not self.allow.has(host):
             refusal = "address"
         elif self.network.free_sockets <= 0:
             refusal = "connections"

@@ -118,6 +118,14 @@ class _Client:
         self._give_up_input(is_quiet=is_quiet)
         self.connection.drain()
 
+    def interrupt(self) -> None:
+        """Drain a client that is not quiet, because the grace period is over."""
+        connection = self.connection
+        if connection.broker.has_put and connection.broker.retries_puts and not self._is_drained:
+            # After a graceful close, its next write would succeed and be lost without an error.
+            connection.reset_if_killed(on=True)
+        self.drain()
+
     def abort(self) -> None:
         """Close immediately."""
         if self.is_aborted:
@@ -170,14 +178,14 @@ class Shutdown:
         site.broker.stop_deliveries()
         for client in self._open_clients():
             client.connection.broker.stop_deliveries()
-        refused = await self._accept_waiting_clients()
+        has_refused = await self._accept_waiting_clients()
         while self._is_in_grace_period():
             self._check_clients()
-            if not (site.connections or self._closed_producers_progress()):
+            if not (site.connections or self._stores_for_closed_producers()):
                 break
             await asyncio.sleep(_POLL_S)
         await self._close_remaining()
-        self._log_losses(refused)
+        self._log_losses(has_refused=has_refused)
         return sum(each.is_aborted for each in self._clients.values())
 
     def _is_in_grace_period(self) -> bool:
@@ -222,7 +230,7 @@ class Shutdown:
             return False
         return len(accepted) < room
 
-    def _closed_producers_progress(self) -> bool:
+    def _stores_for_closed_producers(self) -> bool:
         """Return whether puts of closed connections are still being stored."""
         now = self._now()
         return any(
@@ -236,14 +244,14 @@ class Shutdown:
         """Answer the puts that are being committed, and then abort the open connections."""
         site, deadline = self._site, self._now() + _COMMIT_TIMEOUT_S
         for client in self._open_clients():
-            client.drain()
+            client.interrupt()
         while self._has_commits() and self._now() < deadline:  # noqa: ASYNC110  # many sources
             await asyncio.sleep(_POLL_S)
         if site.connections:
             await asyncio.sleep(_POLL_S)  # lets the drained connections close
-        for client in self._open_clients():
-            client.abort()
-        while site.connections:  # noqa: ASYNC110  # they close in the next iteration
+        while remaining := self._open_clients():
+            for client in remaining:
+                client.abort()
             await asyncio.sleep(0)
 
     def _has_commits(self) -> bool:
@@ -253,7 +261,7 @@ class Shutdown:
             each.is_storing and not is_blocked(each) for each in producers if each.pending_puts
         )
 
-    def _log_losses(self, has_refused: bool) -> None:  # noqa: FBT001
+    def _log_losses(self, *, has_refused: bool) -> None:
         site, clients = self._site, self._clients.values()
         streams = [each.stream for each in self._clients if each.stream.must_reset]
         if (streams or has_refused) and not site.network.discards_puts:

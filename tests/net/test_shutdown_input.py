@@ -264,6 +264,19 @@ def test_put_from_before_the_stop_does_not_wait_for_room(broker, dialect, connec
     assert (stored(broker), warnings()) == ([b"first"], [UNSTORED])
 
 
+@needs_reset
+def test_active_publisher_is_reset_when_the_grace_period_ends(broker, dialect, connect, set_quiet):
+    set_quiet(HOUR)
+    listener = broker.listen(dialect.url)
+    client = connect(listener)
+    begin_stop(listener, lambda: client.sendall(encode(dialect, [b"x"])))
+    wait_until(lambda: stored(broker))
+    listener.inner.end_grace_period()
+    listener.close()
+    with pytest.raises(ConnectionError):
+        client.recv(1)
+
+
 def test_stop_waits_for_the_end_of_an_outage(broker, dialect, connect, warnings, monkeypatch):
     commit, is_up = PutBatcher._commit, threading.Event()
 
