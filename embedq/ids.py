@@ -6,6 +6,7 @@ yet, so its id is "f", 11 digits for the time in milliseconds, and 20 random dig
 """
 
 import os
+import time
 from collections.abc import Iterable
 from hashlib import blake2b
 from hmac import compare_digest
@@ -24,6 +25,40 @@ _OUTBOX_HINT: Final = (
 )
 #: The header in which a job call that came from an outbox keeps the id of its handle.
 OUTBOX_ID_HEADER: Final = "outbox-id"
+
+#: The start of the year 2025, and the rate of the limit of seqs. No release may lower the limit.
+_LIMIT_START_S: Final = 1_735_689_600
+_SEQS_PER_S: Final = 200_000
+#: The limit reaches this value in 2064. The remaining seqs are kept for messages.
+_HIGHEST_LIMIT: Final = SEQ_MAX // 8 * 7
+_MIN_RANDOM_SKIP: Final = 100_000_000
+
+
+def _seq_limit() -> int:
+    return int((time.time() - _LIMIT_START_S) * _SEQS_PER_S)
+
+
+def skip_lost_seqs(reserved: int) -> int:
+    """Return the seq after which a database continues if it may lack commits.
+
+    A backup does not know which seqs were issued after it, or by an earlier restore of it. All
+    copies of a database therefore share a limit that grows with the time, and that no host
+    exceeds. The result is that limit.
+    """
+    limit = _seq_limit()
+    if reserved <= limit < _HIGHEST_LIMIT:
+        return limit
+    # The clock is or was wrong. A random distance separates two restores of one backup.
+    return reserved + _MIN_RANDOM_SKIP + int.from_bytes(os.urandom(4))
+
+
+def wait_for_seq_limit(seq: int) -> None:
+    """Wait until a host may reserve `seq`. Only one that has just skipped seqs can be too early.
+
+    A wait of more than a second would mean that the clock is or was wrong, and is omitted.
+    """
+    if 0 < (excess := seq - _seq_limit()) <= _SEQS_PER_S:
+        time.sleep(excess / _SEQS_PER_S)
 
 
 def new_outbox_ids(now_ms: int, count: int) -> list[str]:

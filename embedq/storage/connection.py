@@ -26,6 +26,7 @@ from embedq.platform.retry import RELEASE_S, retry_until_released
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.database import ServerError
 from embedq.storage.disk import descriptors
+from embedq.storage.disk.wal import refuse_foreign_wal
 from embedq.storage.inherited import INHERITED
 from embedq.support.fork import immortalise
 
@@ -152,7 +153,15 @@ def open_memory() -> sqlite3.Connection:
 
 
 def open_reader(path: str, *, busy_timeout_s: float = 1.0) -> sqlite3.Connection:
-    """Open a read-only connection, for use by one thread at a time."""
+    """Open a read-only connection, for use by one thread at a time.
+
+    Raises StoreCorrupt if the WAL belongs to another file.
+    """
+    refuse_foreign_wal(path)
+    return _connect_reader(path, busy_timeout_s)
+
+
+def _connect_reader(path: str, busy_timeout_s: float = 1.0) -> sqlite3.Connection:
     reserve_standard_descriptors()
     INHERITED.close(path, to_write=False)
     connection = sqlite3.connect(
@@ -262,7 +271,7 @@ _MAX_IDLE_READERS = 4
 
 
 class ReaderPool:
-    """A thread-safe pool of read-only connections to one database file."""
+    """A thread-safe pool of read-only connections to the file that this process hosts."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -276,7 +285,7 @@ class ReaderPool:
         try:
             connection = self._idle.pop()
         except IndexError:
-            connection = open_reader(self._path)
+            connection = _connect_reader(self._path)
         try:
             self._busy.add(connection)
             connection.execute("BEGIN")
@@ -296,7 +305,7 @@ class ReaderPool:
 
     def snapshot(self) -> sqlite3.Connection:
         """Return a new connection with an open read transaction. The caller must close it."""
-        connection = open_reader(self._path)
+        connection = _connect_reader(self._path)
         try:
             connection.execute("BEGIN")
             connection.execute("SELECT count(*) FROM meta").fetchone()  # starts the snapshot

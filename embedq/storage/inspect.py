@@ -24,6 +24,7 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements
 from embedq.storage.connection import open_immutable
+from embedq.storage.disk.wal import refuse_foreign_wal
 from embedq.storage.fileformat import read_wal
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.rows import ATTEMPT_MASK
@@ -104,6 +105,7 @@ def check(
         InvalidOption: The file does not exist.
         NotAnEmbedqFile: The database belongs to another application.
         SchemaTooNew: A newer version of embedq wrote the file.
+        StoreCorrupt: The -wal file belongs to another database file.
     """
     if isinstance(file, sqlite3.Connection):
         return _Check(file, _path_of(file)).run(progress)
@@ -120,6 +122,7 @@ def check(
 
 
 def _open_with_wal(path: Path) -> sqlite3.Connection:
+    refuse_foreign_wal(path)
     uri = f"file:{quote(os.fsencode(path))}?mode=ro"
     connection = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5)
     connection.execute("PRAGMA query_only=1")

@@ -22,7 +22,7 @@ from embedq.errors import (
     StoreBusy,
     StoreFailed,
 )
-from embedq.ids import new_store_key
+from embedq.ids import new_store_key, wait_for_seq_limit
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue
@@ -170,18 +170,19 @@ class Store(ABC):
         self._execute(sql.BEGIN)
         last: int = self._meta("epoch") or 0
         (key,) = self._execute(sql.STORE_KEY).fetchone() or (None,)
-        self.clean = key is None or bool(self._meta("clean"))
-        if key is None:
+        is_new = key is None
+        self.clean = is_new or bool(self._meta("clean"))
+        if is_new:
             key = new_store_key()
             self._execute(sql.STORE_KEY_SET, (key,))
         self.key = key
         self.epoch = last + 1
         self._load_crash_reports(last)
-        self.last_seq = self._meta("seq_reserved") or 0
+        self.last_seq = self._resume(self._meta("seq_reserved") or 0, is_new=is_new)
         self.epoch_starts = record_start(self.connection, self.epoch, self.last_seq)
         self._set_meta("epoch", self.epoch)
         self._set_meta("clean", 0)
-        self._set_meta("seq_reserved", self.last_seq + SEQ_BLOCK)
+        self._reserve(self.last_seq + SEQ_BLOCK)
         self._execute(sql.COMMIT)
         self._reserved = self.last_seq + SEQ_BLOCK
         self._ceiling = self._reserved
@@ -191,6 +192,16 @@ class Store(ABC):
         )
         self.workflows = self._tx.workflows
         self.dead_jobs = self._tx.dead_jobs
+
+    def _resume(self, reserved: int, *, is_new: bool) -> int:
+        """Return the seq after which the epoch starts, inside the transaction that starts it."""
+        del is_new
+        return reserved
+
+    def _reserve(self, seq: int) -> None:
+        """Record that the seqs up to `seq` may be issued; called inside a transaction."""
+        wait_for_seq_limit(seq)
+        self._set_meta("seq_reserved", seq)
 
     def keep_attempts(self, count: int) -> None:
         """Set the number of attempts that a new dead letter keeps."""
@@ -270,7 +281,7 @@ class Store(ABC):
         self.last_seq += count
         if self.last_seq > self._reserved:
             reserved = self.last_seq + SEQ_BLOCK
-            self._set_meta("seq_reserved", reserved)
+            self._reserve(reserved)
             self._reserved = reserved
         return first
 

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from typing import Final
 
-from embedq.errors import EmbedqError, InvalidOption, StoreFailed
+from embedq.errors import EmbedqError, InvalidOption
 from embedq.storage.copy.tables import BATCH_BYTES, BATCH_ROWS, Row, Table, require_empty, tables
 from embedq.storage.database import translate_server_errors
 from embedq.storage.postgres import election, lost_ids, schema
@@ -97,11 +97,6 @@ class PostgresDatabase:
         with self._connection() as db:
             return schema.version_of(db)
 
-    def may_lack_commits(self) -> bool:
-        """Return whether the server was promoted or restored after the last host started."""
-        with self._connection() as db:
-            return lost_ids.must_skip(db)
-
     def rows(self, table: Table) -> Iterator[Row]:
         """Implement `Source.rows`. The server limits the size of each batch."""
         columns = _columns(table)
@@ -172,7 +167,7 @@ class PostgresDatabase:
 
     def commit(self) -> None:
         """Implement `Target.commit`."""
-        self.query(lost_ids.RECORD_ORIGIN)
+        self.query(lost_ids.FORGET_ORIGIN)  # the source can be a backup, or be used again
         self.query(f"ANALYZE {','.join(each.name for each in tables())}")
         self.query(COMMIT)
 
@@ -204,12 +199,6 @@ def open_source(url: str) -> Iterator[PostgresDatabase]:
                 f"the source {url} has no embedq tables",
                 hint="check the database and the schema= parameter of the URL",
                 argument="source",
-            )
-        if source.may_lack_commits():
-            raise StoreFailed(
-                f"the server of the source {url} was promoted or restored after the last host "
-                "started, so it may not know all ids that are in use",
-                hint="start and stop the application once, which skips those ids, then copy",
             )
         source.query(BEGIN_SNAPSHOT)
         source.emulate_current_format()

@@ -1,8 +1,9 @@
 """The lock file, which makes one process at a time the host of a database.
 
-It also records the host's pid, epoch and socket, and whether it shut down cleanly. A registry
-tracks the locks of this process, because classic POSIX locks do not exclude their own process and
-are dropped if it reopens and closes the file. See `embedq.platform.locks`.
+It also records the host's pid, epoch and socket, whether it shut down cleanly, and the facts that
+reveal a restored database. A registry tracks the locks of this process, because classic POSIX
+locks do not exclude their own process and are dropped if it reopens and closes the file. See
+`embedq.platform.locks`.
 """
 
 from __future__ import annotations
@@ -57,7 +58,24 @@ _TRIES: Final = 10
 _RELEASE: Final = vacancy.release_number()
 _LATEST_MS: Final = 253_402_300_799_999  # the end of year 9999, the limit of datetime
 
+#: The lengths of `_Record.written`, in nanoseconds. A longer one is tried if a write was too slow.
+_WRITE_PERIODS: Final = (10**6, 10**6, 10**7, 10**8, 10**9)
+
 _Identity = tuple[int, int]
+
+
+class Reservation(NamedTuple):
+    """No host of this lock file has issued a seq above `seq` to a database with this `origin`."""
+
+    origin: int
+    seq: int
+
+
+class WalStamp(NamedTuple):
+    """The file's schema cookie and the WAL's salt after a checkpoint; see `disk.wal`."""
+
+    cookie: int
+    salt: int
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -72,6 +90,10 @@ class _Record(msgspec.Struct, frozen=True):
     socket: str | None = None
     crash_log: str = msgspec.field(default="", name="words")
     tcp: str | None = None
+    reservation: Reservation | None = None
+    stamp: WalStamp | None = None
+    #: The period that contains the file's change time. That of a copy is later.
+    written: tuple[int, int] = (0, 0)
 
 
 class PreviousOwner(NamedTuple):
@@ -83,6 +105,7 @@ class PreviousOwner(NamedTuple):
         epoch: Its epoch, if known.
         pid: Its process id, if known.
         crash_log: Its crash log status; see `embedq.storage.disk.crashlog`.
+        reservation: Its last reservation, or None if the lock file may be outdated.
     """
 
     clean: bool
@@ -90,6 +113,7 @@ class PreviousOwner(NamedTuple):
     epoch: int | None
     pid: int | None
     crash_log: str = ""
+    reservation: Reservation | None = None
 
 
 UNKNOWN: Final = PreviousOwner(clean=False, same_boot=None, epoch=None, pid=None)
@@ -101,10 +125,13 @@ class _Owned:
     def __init__(self) -> None:
         self.lock = new_lock()
         self.identities: dict[_Identity, OwnerLock] = {}
+        #: The descriptors of the lock files that `exclude_owners` holds.
+        self.excluded: dict[_Identity, int] = {}
         fork.on_fork(self)  # `owner_of` takes the lock in processes that own nothing
 
     def forked_in_child(self) -> None:
         self.identities = {}
+        self.excluded = {}
 
 
 _owned = _Owned()
@@ -175,6 +202,8 @@ class OwnerLock:
         socket: str | None = None,
         crash_log: str | None = None,
         tcp: str | None = None,
+        reservation: Reservation | None = None,
+        stamp: WalStamp | None = None,
     ) -> None:
         """Write the given fields to the lock file, where other processes read them.
 
@@ -185,7 +214,14 @@ class OwnerLock:
         """
         with _owned.lock, self._translate_errors("write the lock file"):
             self._require_held()
-            changes = {"epoch": epoch, "socket": socket, "crash_log": crash_log, "tcp": tcp}
+            changes = {
+                "epoch": epoch,
+                "socket": socket,
+                "crash_log": crash_log,
+                "tcp": tcp,
+                "reservation": reservation,
+                "stamp": stamp,
+            }
             self._rewrite({name: value for name, value in changes.items() if value is not None})
 
     def protect_wal(self) -> None:
@@ -319,7 +355,6 @@ class OwnerLock:
             fd = open_descriptor(path, flags, PRIVATE_MODE)
             try:
                 if self._try_acquire(fd):
-                    restore_owner_access(fd)
                     return fd
             except BaseException:
                 _unlock_and_close(fd)
@@ -342,7 +377,13 @@ class OwnerLock:
         if last is not None:
             known = last.boot_id is not None and boot is not None
             same = last.boot_id == boot if known else None
-            previous = PreviousOwner(last.clean, same, last.epoch, last.pid, last.crash_log)
+            # A power loss can discard the latest writes, and a disk snapshot looks the same.
+            is_current = _is_original(fd, last) and (last.clean or same is not False)
+            reservation = last.reservation if is_current else None
+            previous = PreviousOwner(
+                last.clean, same, last.epoch, last.pid, last.crash_log, reservation
+            )
+        restore_owner_access(fd)  # after `_is_original`, because it sets the change time
         record = _Record(
             pid=os.getpid(),
             started_ms=to_ms(self._clock.time()),
@@ -351,6 +392,7 @@ class OwnerLock:
             boot_id=boot,
             version=__version__,
             crash_log=previous.crash_log,
+            reservation=previous.reservation,
         )
         _write(fd, record)
         # Sync before the database changes, or a stale `clean` could hide damage after a power
@@ -412,7 +454,28 @@ def _read(fd: int) -> _Record | None:
         return None
 
 
+def _changed_ns(fd: int) -> int:
+    found = os.fstat(fd)
+    return max(found.st_ctime_ns, found.st_mtime_ns)  # on Windows, the first is the creation time
+
+
+def _is_original(fd: int, record: _Record) -> bool:
+    """Return whether the file is the one to which `record` was written, rather than a copy."""
+    start, end = record.written
+    return start <= _changed_ns(fd) <= end
+
+
 def _write(fd: int, record: _Record) -> None:
+    """Write a record with the time of that write, which no program can give to a copy."""
+    for period in _WRITE_PERIODS:
+        start = _changed_ns(fd)
+        record = msgspec.structs.replace(record, written=(start, start + period))
+        _write_line(fd, record)
+        if _is_original(fd, record):
+            return
+
+
+def _write_line(fd: int, record: _Record) -> None:
     # json, not msgspec: a socket path may contain bytes that are not UTF-8.
     line = json.dumps(msgspec.to_builtins(record)).encode("ascii") + b"\n"
     # Overwrite in place, because the lock belongs to this inode. Reusing the allocated block also
@@ -465,6 +528,29 @@ def owner_of(path: str | os.PathLike[str]) -> Owner | None:
         raise translate_os_error(Path(path), "read the lock file", error) from error
 
 
+def recorded_stamp(path: Path) -> tuple[bool, WalStamp | None]:
+    """Return whether a database's lock file has a record, and its stamp. Raises OSError."""
+    fork.detect_fork()
+    lock = _lock_path(path)
+    with _owned.lock:
+        try:
+            identity = _identity(lock.stat())
+        except FileNotFoundError:
+            return False, None
+        record: _Record | None
+        if (own := _owned.identities.get(identity)) is not None:
+            record = own._record  # noqa: SLF001
+        elif identity in _owned.excluded:
+            record = _read(_owned.excluded[identity])
+        else:
+            fd = open_descriptor(lock, os.O_RDONLY | NO_FOLLOW)
+            try:
+                record = _read(fd)
+            finally:
+                os.close(fd)
+    return (False, None) if record is None else (True, record.stamp)
+
+
 @contextmanager
 def exclude_owners(path: str | os.PathLike[str]) -> Iterator[None]:
     """Prevent any process from becoming the host, without changing the lock file.
@@ -481,11 +567,16 @@ def exclude_owners(path: str | os.PathLike[str]) -> Iterator[None]:
         fd = open_descriptor(_lock_path(path), os.O_RDWR | NO_FOLLOW)
     except OSError as error:
         raise translate_os_error(Path(path), "take the lock", error) from error
+    identity = _identity(os.fstat(fd))
     try:
         if not locks.try_lock(fd):
             raise _in_use(path, owner_of(path))
+        _owned.excluded[identity] = fd
         yield
     finally:
+        with _owned.lock:
+            if _owned.excluded.get(identity) == fd:
+                del _owned.excluded[identity]
         _unlock_and_close(fd)
 
 

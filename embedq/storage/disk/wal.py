@@ -1,17 +1,29 @@
-"""Schedule WAL checkpoints and identify readers that block them.
+"""Schedule the checkpoints of the WAL, and verify that it belongs to its database file.
 
 Checkpoints run on the write connection between commits. The WAL is reset but never truncated while
 the host runs, because syncing allocated blocks is about 1.5 times faster than appending.
+
+SQLite applies any valid WAL that it finds beside a file. Each host therefore writes a random stamp
+to the file's header, as its schema cookie, and records in the lock file that the stamp has been
+checkpointed. A backup has the cookie 1, and a copy of the stopped database has an earlier stamp.
 """
 
 from __future__ import annotations
 
+import os
 import sqlite3
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 from embedq.clock import Clock
+from embedq.errors import StoreCorrupt
 from embedq.limits import Limits
+from embedq.platform.standard_descriptors import reserve_standard_descriptors
+from embedq.storage.disk.lockfile import WalStamp, recorded_stamp
 
 _BURST: Final = 10
 _BURST_PAGES_S: Final = 8_000  # pages per second
@@ -20,6 +32,14 @@ _BULK_COMMIT: Final = 16  # pages
 _SUSTAINED: Final = 8  # checkpoints
 _LONG_COMMIT: Final = 10_000  # pages
 _FULL: Final = 2
+
+_LOWEST_STAMP: Final = 1 << 20
+#: Each schema change increments the cookie, for example when Litestream creates its tables.
+_SCHEMA_CHANGES: Final = 10_000
+#: Each reset of a WAL increments its salt, and a new WAL has a random one.
+_RESETS: Final = 1 << 16
+_SALT: Final = slice(16, 20)
+_COOKIE_OFFSET: Final = 40
 
 
 def checkpoint_pages(connection: sqlite3.Connection, limits: Limits) -> int:
@@ -123,3 +143,90 @@ class WriteAheadLog:
         self.next = self.checkpoint_pages << min(health.blocked, 6)
         self._since = self._clock.monotonic()
         return complete
+
+
+def write_stamp(connection: sqlite3.Connection) -> None:
+    """Give the database a new stamp, in the current transaction."""
+    stamp = _LOWEST_STAMP + (int.from_bytes(os.urandom(4)) >> 2)
+    connection.execute(f"PRAGMA schema_version={stamp}")
+
+
+def checkpointed_stamp(connection: sqlite3.Connection, path: str) -> WalStamp | None:
+    """Return the value for the lock file. A complete checkpoint must have just ended."""
+    cookie: int = connection.execute("PRAGMA schema_version").fetchone()[0]
+    try:
+        return WalStamp(cookie, _salt(Path(f"{path}-wal")))
+    except OSError:
+        return None
+
+
+def refuse_foreign_wal(path: str | os.PathLike[str]) -> None:
+    """Raise StoreCorrupt if the WAL beside a database is known to belong to another file."""
+    reserve_standard_descriptors()
+    file = Path(os.path.realpath(path))
+    wal = Path(f"{file}-wal")
+    try:
+        # A host that starts or stops between two reads can cause one false result.
+        is_foreign = _is_foreign(file, wal) and _is_foreign(file, wal)
+    except (OSError, sqlite3.Error):  # there is no WAL, or opening the database reports the cause
+        return
+    if is_foreign:
+        raise StoreCorrupt(
+            f"{wal} is the write-ahead log of another database file: {file.name} was replaced "
+            "after the log was written",
+            hint=f"to use this file, move {wal.name} and {file.name}-shm away; to use the earlier "
+            "database, put its file back; nothing was changed",
+        )
+
+
+def _is_foreign(file: Path, wal: Path) -> bool:
+    status = wal.stat()
+    if not status.st_size:
+        return False
+    has_record, stamp = recorded_stamp(file)
+    if has_record and stamp is None:  # the last host's stamp may be only in the WAL
+        return False
+    cookie = _file_cookie(file)
+    if not cookie or (stamp is not None and _follows(cookie, stamp.cookie)):
+        return False
+    logged = _logged_cookies(wal, (status.st_ino, status.st_size, status.st_mtime_ns))
+    if stamp is not None and (
+        stamp.cookie in logged or 0 < (_salt(wal) - stamp.salt) % (1 << 32) < _RESETS
+    ):
+        return True
+    # The lock file does not describe this WAL. A host writes the header before it changes the
+    # stamp, so the WAL has the stamp of its own file unless it has no header.
+    is_stamped = bool(logged) and logged[0] >= _LOWEST_STAMP
+    return is_stamped and not any(_follows(each, cookie) for each in logged)
+
+
+def _follows(cookie: int, earlier: int) -> bool:
+    return 0 <= cookie - earlier < _SCHEMA_CHANGES
+
+
+def _file_cookie(file: Path) -> int:
+    """Return the cookie in the file itself, or 0 if the file is empty.
+
+    Closing a descriptor of the file would drop this process's locks, which SQLite avoids.
+    """
+    uri = f"file:{quote(os.fsencode(file))}?mode=ro&immutable=1"
+    with closing(sqlite3.connect(uri, uri=True)) as connection:
+        cookie: int = connection.execute("PRAGMA schema_version").fetchone()[0]
+    return cookie
+
+
+def _salt(wal: Path) -> int:
+    with wal.open("rb") as log:  # SQLite holds no locks on this file
+        return int.from_bytes(log.read(_SALT.stop)[_SALT])
+
+
+@lru_cache(maxsize=4)
+def _logged_cookies(wal: Path, _version: object) -> tuple[int, ...]:
+    """Return the cookie of each database header that SQLite would read from a WAL, in order."""
+    from embedq.storage.fileformat import read_wal  # noqa: PLC0415  # lazy import
+
+    data = wal.read_bytes()
+    log = read_wal(data)
+    frames = [] if log is None else log.frames[: log.usable_frames]
+    offsets = [frame.data + _COOKIE_OFFSET for frame in frames if frame.page == 1]
+    return tuple(int.from_bytes(data[at : at + 4]) for at in offsets)

@@ -63,6 +63,10 @@ _INFERRED, _BOOL, _BYTEA, _INT8, _INT2, _INT4, _TEXT, _NUMERIC = 0, 16, 17, 20, 
 #: The SQLSTATEs of a deposed host, and of a server that has become a standby.
 DEPOSED: Final = "EQ001"
 _READ_ONLY: Final = "25006"
+DEPOSED_REASON: Final = "another process has become the host, or the schema was restored"
+#: An expression whose value changes if a dump is restored; see `lost_ids`.
+ORIGIN: Final = "(SELECT concat(tableoid,':',xmin) FROM meta WHERE key='store_key')"
+_CHECK_HOST: Final = f"SELECT check_epoch(CASE WHEN {ORIGIN}=? THEN CAST(? AS BIGINT) END)"
 
 #: A string literal, a cast or a placeholder.
 _TOKEN: Final = re.compile(r"'[^']*'|::|\?|:\w+")
@@ -216,8 +220,9 @@ class PostgresConnection:
         self.url, self.schema = parsed.public, parsed.schema
         #: Why the connection can no longer be used, or None.
         self.failure: ServerError | None = None
-        #: If set, a transaction commits only while the database has this epoch.
+        #: If set, a transaction commits only while the database has this epoch and this origin.
         self.epoch: int | None = None
+        self.origin = ""
         self._driver = driver.connect(parsed, writes=writes)
         self._pg = self._driver.pgconn
         self._server_id: str | None = None
@@ -270,7 +275,7 @@ class PostgresConnection:
             with suppress(ServerError):  # after an error, the server ignores all queued statements
                 self.wait()
         elif statement == COMMIT and self.epoch is not None:
-            self._queue("SELECT check_epoch(?)", (self.epoch,))
+            self._queue(_CHECK_HOST, (self.origin, self.epoch))
         is_last = statement in {COMMIT, ROLLBACK}
         cursor = self._queue(statement, parameters, wait=is_last)
         if is_last and len(self._prepared) > _MAX_PREPARED:
@@ -416,6 +421,8 @@ class PostgresConnection:
             (result.error_field(field) or b"").decode(errors="replace")
             for field in (_SEVERITY, _SQLSTATE, _MESSAGE)
         )
+        if code == DEPOSED:
+            text = DEPOSED_REASON
         if severity != "ERROR" or code in {DEPOSED, _READ_ONLY}:
             self._fail(text or "the server closed the connection")
         return ServerError(driver.translate(self.url, code, text))

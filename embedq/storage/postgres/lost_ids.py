@@ -8,26 +8,24 @@ from __future__ import annotations
 
 from typing import Final
 
+from embedq.ids import skip_lost_seqs
 from embedq.storage import statements as sql
 from embedq.storage.database import ServerError
-from embedq.storage.postgres.connection import PostgresConnection
+from embedq.storage.epochs import LAST_DEAD_ID
+from embedq.storage.postgres.connection import ORIGIN, PostgresConnection
 
-#: For each new timeline or restore: the skipped seqs and dead letters, and the skipped epochs,
-#: queues and groups.
-_SKIPPED_SEQS: Final = 100_000_000
-_SKIPPED_OTHERS: Final = 1_000
-#: A dump can have any age, and can be restored repeatedly. A restore therefore also skips more
-#: seqs than a host could have issued since. At this rate, the 48 bits of a seq last for 89 years.
-_SEQS_PER_MS: Final = 100
+#: The skipped epochs, queues and groups for each new timeline or restore.
+_SKIPPED: Final = 1_000
 _LOST_GROUPS: Final = "lost:groups:"
 
 _TIMELINE: Final = """
 SELECT CAST(CAST('x'||substr(pg_walfile_name(pg_current_wal_lsn()),1,8) AS BIT(32)) AS BIGINT)
 """
-_ORIGIN: Final = "(SELECT concat(tableoid,':',xmin) FROM meta WHERE key='store_key')"
 _NOW_MS: Final = "CAST(extract(epoch FROM clock_timestamp())*1000 AS BIGINT)"
-#: Must run in the transaction that starts an epoch or stores a copy.
-RECORD_ORIGIN: Final = f"UPDATE host SET origin={_ORIGIN},started={_NOW_MS}"
+#: Must run in the transaction that starts an epoch.
+RECORD_ORIGIN: Final = f"UPDATE host SET origin={ORIGIN},started={_NOW_MS} RETURNING origin"
+#: Makes the next host skip ids.
+FORGET_ORIGIN: Final = "UPDATE host SET origin=''"
 
 
 def _timeline(db: PostgresConnection) -> int | None:
@@ -38,33 +36,27 @@ def _timeline(db: PostgresConnection) -> int | None:
     return timeline
 
 
-def _steps(db: PostgresConnection, timeline: int | None) -> tuple[int, int]:
-    """Return how many seqs, and how many other ids, must be skipped."""
-    previous, is_restored, age_ms = db.execute(
-        f"SELECT timeline,origin<>{_ORIGIN},{_NOW_MS}-started FROM host"
-    ).fetchone()
+def _losses(db: PostgresConnection, timeline: int | None) -> int:
+    """Return how often the server may have lost commits since the last host started."""
+    previous, is_restored = db.execute(f"SELECT timeline,origin<>{ORIGIN} FROM host").fetchone()
     losses = int(bool(is_restored))
     if timeline is not None and previous not in {None, timeline}:
         losses += max(1, timeline - previous)  # the hosts in between have skipped ids too
-    since_dump = max(age_ms, 0) * _SEQS_PER_MS if is_restored else 0
-    return losses * _SKIPPED_SEQS + since_dump, losses * _SKIPPED_OTHERS
-
-
-def must_skip(db: PostgresConnection) -> bool:
-    """Return whether the server may have lost commits since the last host started."""
-    return any(_steps(db, _timeline(db)))
+    return losses
 
 
 def skip(db: PostgresConnection) -> None:
     """Advance all counters if the server may have lost commits. Requires the host's lock."""
     timeline = _timeline(db)
     db.execute(sql.BEGIN)
-    seqs, others = _steps(db, timeline)
+    others = _losses(db, timeline) * _SKIPPED
     db.execute("UPDATE host SET timeline=coalesce(?,timeline)", (timeline,))
-    if seqs:
-        for key, step in (("seq_reserved", seqs), ("epoch", others)):
-            db.execute("UPDATE meta SET value=value+? WHERE key=?", (step, key))
-        _advance(db, "dead", seqs)
+    if others:
+        (seq,) = db.execute(sql.META_GET, ("seq_reserved",)).fetchone() or (0,)
+        db.execute(sql.META_SET, ("seq_reserved", skip_lost_seqs(seq)))
+        (dead,) = db.execute(LAST_DEAD_ID).fetchone() or (0,)
+        _advance(db, "dead", skip_lost_seqs(dead) - dead)
+        db.execute("UPDATE meta SET value=value+? WHERE key='epoch'", (others,))
         db.execute(sql.META_SET, ("deleted:queue", _highest(db, "queue", "queue") + others))
         # The sequence does not show which groups were stored, because its WAL records run ahead.
         low, high = _highest(db, "consumer_group", "group"), _advance(db, "consumer_group", others)
