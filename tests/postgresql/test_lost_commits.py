@@ -12,6 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker, RetryPolicy
+from embedq.app.database_copy import copy_database
 from embedq.errors import GroupNotFound
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.support.database_url import parse_url
@@ -196,6 +197,43 @@ def test_ids_are_not_reused_after_a_dump_is_restored(server):
         issued.append(use(url))
     for ids in zip(*issued, strict=True):
         assert list(ids) == sorted(set(ids))
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_running_host_delivers_the_messages_of_a_restored_dump(server, stack, is_idle):
+    url, received = server.new_schema(), []
+    broker = stack.enter_context(Broker(url, sidecar=False))
+    orders = broker.queue("orders")
+    ids = [each.id for each in orders.put_many([b"1", b"2"])]
+    server.dump(parse_url(url).schema)
+    orders.consumer(received.append)
+    newer = broker.queue("newer")
+    newer.consumer(received.append)
+    issued = []
+    for restores in range(3):
+        if restores:
+            server.restore(parse_url(url).schema)
+        if is_idle:
+            wait_until(lambda: {b"1", b"2"} <= {*received})
+        issued.append(orders.put(b"3").id)
+        wait_until(lambda: "newer" in broker.backend.admin.queues())
+        issued.append(newer.put(b"4").id)
+        wait_until(lambda: {*received} == {b"1", b"2", b"3", b"4"})
+        orders.join(TIMEOUT_S)
+        newer.join(TIMEOUT_S)
+        received.clear()
+    assert ids + issued == sorted({*ids, *issued})
+
+
+def test_copies_of_one_backup_repeat_no_id(server, path):
+    with Broker(path) as broker:
+        broker.queue("rejected")
+        broker.backup(backup := path.with_name("backup.db"))
+        seqs = [broker.queue("rejected").put(b"lost").seq]
+    for _ in range(2):
+        copy_database(str(backup), url := server.new_schema(), lambda *_: None)
+        seqs.append(use(url)[0])
+    assert seqs == sorted(set(seqs))
 
 
 def test_queues_work_across_the_ids_that_an_old_dump_skips(server):

@@ -16,16 +16,19 @@ from embedq.storage.postgres.connection import ORIGIN, PostgresConnection
 
 #: The skipped epochs, queues and groups for each new timeline or restore.
 _SKIPPED: Final = 1_000
+#: A dump can be restored repeatedly, so its age also skips one queue id and group id per period.
+_SKIP_PERIOD_MS: Final = 100
 _LOST_GROUPS: Final = "lost:groups:"
 
 _TIMELINE: Final = """
 SELECT CAST(CAST('x'||substr(pg_walfile_name(pg_current_wal_lsn()),1,8) AS BIT(32)) AS BIGINT)
 """
 _NOW_MS: Final = "CAST(extract(epoch FROM clock_timestamp())*1000 AS BIGINT)"
+_DUMP_AGE_MS: Final = f"SELECT greatest(max({_NOW_MS}-started),0) FROM host WHERE origin<>{ORIGIN}"
 #: Must run in the transaction that starts an epoch.
 RECORD_ORIGIN: Final = f"UPDATE host SET origin={ORIGIN},started={_NOW_MS} RETURNING origin"
 #: Makes the next host skip ids.
-FORGET_ORIGIN: Final = "UPDATE host SET origin=''"
+FORGET_ORIGIN: Final = "UPDATE host SET origin='',started=NULL"
 
 
 def _timeline(db: PostgresConnection) -> int | None:
@@ -57,6 +60,8 @@ def skip(db: PostgresConnection) -> None:
         (dead,) = db.execute(LAST_DEAD_ID).fetchone() or (0,)
         _advance(db, "dead", skip_lost_seqs(dead) - dead)
         db.execute("UPDATE meta SET value=value+? WHERE key='epoch'", (others,))
+        (age_ms,) = db.execute(_DUMP_AGE_MS).fetchone()
+        others += age_ms // _SKIP_PERIOD_MS
         db.execute(sql.META_SET, ("deleted:queue", _highest(db, "queue", "queue") + others))
         # The sequence does not show which groups were stored, because its WAL records run ahead.
         low, high = _highest(db, "consumer_group", "group"), _advance(db, "consumer_group", others)
