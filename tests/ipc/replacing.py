@@ -4,7 +4,9 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
+from unittest.mock import patch
 
+from embedq.storage.sqlite import open_store
 from tests.processes import TIMEOUT_S, kill, line_of
 
 _HOST = """
@@ -50,3 +52,10 @@ def replace(path, backup=None):
             each.unlink()
     if backup is not None:
         shutil.copy(backup, path)
+
+
+def replace_by_snapshot(path, backup):
+    """Install a backup whose later seqs are issued again, like a file system snapshot."""
+    replace(path, backup)
+    with patch("embedq.storage.sqlite.skip_lost_seqs", lambda reserved: reserved):
+        open_store(path).close(clean=True)
