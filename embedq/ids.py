@@ -12,6 +12,7 @@ from hashlib import blake2b
 from hmac import compare_digest
 from typing import Final
 
+from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, LimitExceeded, UnknownMessage, short_repr
 
 SEQ_MAX: Final = (1 << 48) - 1
@@ -35,7 +36,7 @@ _MIN_RANDOM_SKIP: Final = 100_000_000
 
 
 def _seq_limit() -> int:
-    return int((time.time() - _LIMIT_START_S) * _SEQS_PER_S)
+    return int((SystemClock.time() - _LIMIT_START_S) * _SEQS_PER_S)
 
 
 def skip_lost_seqs(reserved: int) -> int:

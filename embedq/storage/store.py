@@ -172,7 +172,7 @@ class Store(ABC):
         (key,) = self._execute(sql.STORE_KEY).fetchone() or (None,)
         is_new = key is None
         self.clean = is_new or bool(self._meta("clean"))
-        if is_new:
+        if key is None:
             key = new_store_key()
             self._execute(sql.STORE_KEY_SET, (key,))
         self.key = key

@@ -183,6 +183,7 @@ def clock(monkeypatch):
 
     clock = SimpleNamespace(now_s=NOW_S, time=lambda: clock.now_s, sleep=sleep)
     monkeypatch.setattr("embedq.ids.time", clock)
+    monkeypatch.setattr("embedq.ids.SystemClock", clock)
     return clock
 
 
@@ -250,6 +251,17 @@ def test_every_opener_refuses_a_backup_beside_an_old_wal(
     assert length(path) == expected
 
 
+def test_backup_is_refused_if_a_reader_has_blocked_all_checkpoints(path, tmp_path):
+    save_backup(path, tmp_path)
+    with closing(open_reader(str(path))) as reader:  # as Litestream does
+        reader.execute("BEGIN")
+        count_messages(reader)
+        run_and_kill(path, "queue.purge()")
+    overwrite_file(tmp_path, path)
+    with pytest.raises(StoreCorrupt, match="log of another database file"):
+        open_engine(path)
+
+
 def count_messages(db):
     return db.execute("SELECT count(*) FROM msg").fetchone()[0]
 
@@ -288,7 +300,7 @@ def test_wal_of_another_program_on_a_restored_backup_is_applied(path, tmp_path):
 @pytest.mark.skipif(os.name != "posix", reason="only on POSIX, which has these locks")
 def test_check_of_the_wal_keeps_the_locks_of_this_process(path):
     run_and_kill(path, "queue.put(b'')")
-    probe = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    probe = "import sys; from fcntl import *; lockf(open(sys.argv[1], 'r+'), LOCK_EX | LOCK_NB)"
     with closing(open_reader(str(path))) as first:
         count_messages(first)
         open_reader(str(path)).close()

@@ -72,10 +72,12 @@ class Reservation(NamedTuple):
 
 
 class WalStamp(NamedTuple):
-    """The file's schema cookie and the WAL's salt after a checkpoint; see `disk.wal`."""
+    """The database's schema cookie and the WAL's salt after a checkpoint; see `disk.wal`."""
 
     cookie: int
     salt: int
+    #: The cookie in the file itself, if a reader has blocked that checkpoint.
+    earlier: int | None
 
 
 class _Record(msgspec.Struct, frozen=True):

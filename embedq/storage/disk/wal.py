@@ -4,8 +4,8 @@ Checkpoints run on the write connection between commits. The WAL is reset but ne
 the host runs, because syncing allocated blocks is about 1.5 times faster than appending.
 
 SQLite applies any valid WAL that it finds beside a file. Each host therefore writes a random stamp
-to the file's header, as its schema cookie, and records in the lock file that the stamp has been
-checkpointed. A backup has the cookie 1, and a copy of the stopped database has an earlier stamp.
+to the file's header, as its schema cookie, checkpoints it and records it in the lock file.
+A backup has the cookie 1, and a copy of the stopped database has an earlier stamp.
 """
 
 from __future__ import annotations
@@ -151,12 +151,15 @@ def write_stamp(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA schema_version={stamp}")
 
 
-def checkpointed_stamp(connection: sqlite3.Connection, path: str) -> WalStamp | None:
-    """Return the value for the lock file. A complete checkpoint must have just ended."""
+def current_stamp(
+    connection: sqlite3.Connection, file: Path, *, is_checkpointed: bool
+) -> WalStamp | None:
+    """Return the value for the lock file, or None if no file descriptor is free."""
     cookie: int = connection.execute("PRAGMA schema_version").fetchone()[0]
     try:
-        return WalStamp(cookie, _salt(Path(f"{path}-wal")))
-    except OSError:
+        earlier = None if is_checkpointed else _file_cookie(file)
+        return WalStamp(cookie, _salt(Path(f"{file}-wal")), earlier)
+    except (OSError, sqlite3.Error):
         return None
 
 
@@ -184,12 +187,14 @@ def _is_foreign(file: Path, wal: Path) -> bool:
     if not status.st_size:
         return False
     has_record, stamp = recorded_stamp(file)
-    if has_record and stamp is None:  # the last host's stamp may be only in the WAL
+    if has_record and stamp is None:  # an earlier release, or a host that was starting
         return False
     cookie = _file_cookie(file)
     if not cookie or (stamp is not None and _follows(cookie, stamp.cookie)):
         return False
     logged = _logged_cookies(wal, (status.st_ino, status.st_size, status.st_mtime_ns))
+    if stamp is not None and stamp.earlier is not None and cookie in {stamp.earlier, *logged}:
+        return False  # a partial checkpoint can have copied any header in the WAL
     if stamp is not None and (
         stamp.cookie in logged or 0 < (_salt(wal) - stamp.salt) % (1 << 32) < _RESETS
     ):
