@@ -202,17 +202,27 @@ def test_ids_are_not_reused_after_a_dump_is_restored(server):
 @pytest.mark.parametrize("is_idle", [True, False])
 def test_running_host_delivers_the_messages_of_a_restored_dump(server, stack, is_idle):
     url, received = server.new_schema(), []
+    schema = parse_url(url).schema
+    with Broker(url) as broker:
+        ids = [each.id for each in broker.queue("orders").put_many([b"1", b"2"])]
+    server.dump(schema)
+    # Restore the dump in advance, so that one commit without table locks can replace the schema.
+    rename = "ALTER SCHEMA {} RENAME TO {}".format
+    for number in (1, 2):
+        server.restore(schema)
+        execute(url, rename(schema, f"{schema}_{number}"))
+        execute(url, f"CREATE SCHEMA {schema}")
+    server.restore(schema)
     broker = stack.enter_context(Broker(url, sidecar=False))
     orders = broker.queue("orders")
-    ids = [each.id for each in orders.put_many([b"1", b"2"])]
-    server.dump(parse_url(url).schema)
     orders.consumer(received.append)
     newer = broker.queue("newer")
     newer.consumer(received.append)
     issued = []
     for restores in range(3):
         if restores:
-            server.restore(parse_url(url).schema)
+            old, new = f"{schema}_old{restores}", f"{schema}_{restores}"
+            execute(url, f"DO $$ BEGIN {rename(schema, old)}; {rename(new, schema)}; END $$")
         if is_idle:
             wait_until(lambda: {b"1", b"2"} <= {*received})
         issued.append(orders.put(b"3").id)
