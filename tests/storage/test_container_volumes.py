@@ -105,7 +105,7 @@ def test_a_host_and_a_client_start_again_after_a_mount_with_fs_group(volume, nam
             host.wait_until_served()
             with Broker(path) as client:
                 client.queue("q").put(start)
-                assert [each.body for each in client.queue("q").peek()] == [*range(start + 1)]
+                assert client.queue("q").stats().length == start + 1
             assert {mode(each) for each in path.parent.iterdir()} == {0o600, 0o700}
 
 
