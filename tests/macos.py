@@ -6,10 +6,14 @@ selection. docs/internals/platforms.md describes what is emulated.
 
 import atexit
 import errno
+import fcntl
 import os
 import resource
 import shutil
+import socket
+import sys
 import tempfile
+import termios
 from pathlib import Path
 
 import pytest
@@ -21,6 +25,7 @@ from tests.startup import macos_emulation
 MAX_DESCRIPTORS = 256
 #: TMPDIR has this form. /var is a link to /private/var.
 EXAMPLE_TMPDIR = "/var/folders/36/tjdph2t965j8snz9_vkdnw0r0000gn/T/"
+SO_NWRITE = 0x1024
 
 #: The files under tests/ that run by default, in about 45 s on two cores.
 SELECTION = (
@@ -58,6 +63,7 @@ def pytest_configure(config):
     resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_DESCRIPTORS, hard))
     for name in ("bind", "connect"):
         _limit_ipc_paths(name)
+    socket.socket.getsockopt = _getsockopt
 
 
 def pytest_collection_modifyitems(config, items):
@@ -81,6 +87,18 @@ def _use_long_tmpdir():
     os.environ["TMPDIR"] = f"{root}/var/{name}/"
     os.environ.pop("XDG_RUNTIME_DIR", None)
     tempfile.tempdir = None
+
+
+def _getsockopt(sock, level, option, *size):
+    """Add SO_NWRITE, which is 0 once the connection is over, whatever has arrived."""
+    if (level, option) != (socket.SOL_SOCKET, SO_NWRITE):
+        return socket.SocketType.getsockopt(sock, level, option, *size)
+    count = int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    try:
+        sock.getpeername()
+    except OSError:
+        return 0
+    return count
 
 
 def _limit_ipc_paths(name):

@@ -21,6 +21,7 @@ from embedq.net.pacing import WaitBudget
 from embedq.net.puts import PutBatcher
 from embedq.net.queues import QueueCreator, QueueResolver
 from embedq.net.stream import MAX_READ_BYTES
+from embedq.net.tcp_acks import TcpAcks, wait_for_recent
 from embedq.net.timers import Timers
 from embedq.platform.sockets import MAX_LOOP_SOCKETS, SELECTOR_LOOP
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
@@ -111,6 +112,8 @@ class Network:
         self.discards_puts = False
         #: How many more listening sockets and connections the loop can serve.
         self.free_sockets = MAX_LOOP_SOCKETS - _RESERVED_SOCKETS
+        #: The connections with deliveries that the peer's TCP has yet to acknowledge.
+        self.in_transit: set[TcpAcks] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._dispatchers: dict[GroupHandle, Dispatcher] = {}
         self._callbacks: list[Callable[[], object]] = []
@@ -262,6 +265,7 @@ class Network:
 
         async def wait() -> None:
             # The task starts after the scheduled writes, which queue their automatic acks.
+            await wait_for_recent(self.in_transit)
             futures = (each.settled for each in self._dispatchers.values())
             if pending := [each for each in futures if each is not None and not each.done()]:
                 await asyncio.wait(pending, timeout=_SETTLE_TIMEOUT_S)

@@ -132,6 +132,7 @@ class Connection(StreamHandler):
             soon=site.network.soon,
             context=site.context,
             read_buffer=site.network.read_buffer,
+            in_transit=site.network.in_transit,
         )
         self.connected_at = site.now()
         #: Why the connection closed or is closing.
@@ -147,7 +148,7 @@ class Connection(StreamHandler):
         self._paused_for_puts = False
         self._finishing: tuple[str, float] | None = None
         self._closed = False
-        self._is_late = False
+        self._is_late = self._lingers = False
 
     @property
     def protocol(self) -> str:
@@ -220,19 +221,30 @@ class Connection(StreamHandler):
 
         Args:
             data: The bytes to send.
-            left: Called with True once the bytes reach the kernel, or False if they never will.
+            left: Called with True once the peer's TCP has acknowledged the bytes, or with False
+                if the connection ends first. Unix sockets and Windows report no acknowledgements,
+                so there it is called once the bytes reach the kernel.
             ends: Exempts a short write that terminates a response from `unsent_most_bytes`.
         """
         stream, limits = self.stream, self.limits
         slow = stream.unsent > limits.unsent_most_bytes and not ends
         if self.cause is None and not slow:
-            if stream.write(data, left) > limits.unsent_pause_bytes and not self._closing:
+            unsent = stream.write(data) if left is None else stream.deliver(data, left)
+            if unsent > limits.unsent_pause_bytes and not self._closing:
                 self.pause_reading("unsent")
             return
         if left is not None:
             self.site.soon(lambda: left(False))
         if slow and self.cause is None:
             self.site.disconnect(self, "too_slow")
+
+    def when_flushed(self, call: Callable[[], object]) -> None:
+        """Run `call` once the output so far has reached the kernel, unless the connection ends."""
+        self.stream.write(b"", lambda left: self.run_callback(call) if left else None)
+
+    def end_output(self) -> None:
+        """Send EOF after the output so far. Input still arrives, but nothing may be written."""
+        self.when_flushed(self.stream.send_eof)
 
     def later(self, seconds: float, call: Callable[[], object]) -> Timer:
         """Schedule `call` after `seconds` and return a timer, which is cancelled on close."""
@@ -310,6 +322,7 @@ class Connection(StreamHandler):
         """
         self._closing = True
         self.broker.end_subscriptions()
+        self._lingers = linger
         linger_s = self.limits.linger_s if linger else 0.0
         if self.broker.pending:
             self._finishing = (cause, linger_s)
@@ -375,6 +388,8 @@ class Connection(StreamHandler):
             if data:
                 self.stream.discard_input(len(data))
                 self._count_late_data()
+                if self.site.end_confirms and not self._lingers:
+                    self.reset_if_killed(on=True)  # a graceful close would confirm this input
             return False
         try:
             if data:
@@ -498,6 +513,7 @@ class Connection(StreamHandler):
             self.abort("drain")
             return
         self._guard(session.draining)
+        self.stream.limit_ack_wait()
         if not self._closing:
             self.finish("drain")
 
@@ -513,7 +529,7 @@ class Connection(StreamHandler):
         since = self._frame_started_at
         if since is not None and limits.frame_s and now - since >= limits.frame_s:
             return "frame_timeout"
-        if stream.unsent:
+        if stream.unsent or stream.awaits_ack:
             stalled = limits.stall_s and now - stream.last_write_at >= limits.stall_s
             return "stalled" if stalled else None
         idle_s = now - max(stream.last_read_at, stream.last_write_at)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast
 
+from embedq.net.tcp_acks import TcpAcks
 from embedq.net.tls import TLSError, TLSLayer
 from embedq.platform.sockets import readable_bytes, reset_at_close
 
@@ -51,7 +52,7 @@ _NULL_HANDLER: Final = StreamHandler()
 
 #: Larger writes are not joined with others.
 _MAX_JOIN_BYTES: Final = 1 << 16
-#: Called with True when the bytes have reached the kernel, or False if they never will.
+#: Called with True when a write is complete, or False if it never will be.
 WriteCallback = Callable[[bool], object]
 
 
@@ -91,15 +92,20 @@ class WriteBuffer:
             return self._buffered + self._transport.get_write_buffer_size()
         return self._buffered
 
-    def flush(self) -> None:
-        """Pass the buffered bytes to the transport."""
+    def flush(self, write_tail: Callable[[bytes], object] | None = None) -> None:
+        """Pass the buffered bytes to the transport, and the last two to `write_tail` if given."""
         parts = self._parts
         if parts:
             self._parts = []
+            tail = b""
+            if write_tail is not None:
+                parts[-1], tail = cast("bytes", memoryview(parts[-1])[:-2]), parts[-1][-2:]
             if self._buffered > _MAX_JOIN_BYTES:
                 self._write_separately(parts)
             else:
                 self._transport.write(parts[0] if len(parts) == 1 else b"".join(parts))
+            if write_tail is not None:
+                write_tail(tail)
             self._buffered = 0
         self.notify_written()
 
@@ -163,7 +169,9 @@ class Stream(asyncio.BufferedProtocol):
         soon: Callable[[Callable[[], object]], object],
         context: ssl.SSLContext | None,
         read_buffer: memoryview,
+        in_transit: set[TcpAcks],
     ) -> None:
+        self._in_transit = in_transit
         self._handler: StreamHandler = handler
         self._read_buffer = read_buffer
         self._read_size = _INITIAL_READ_BYTES
@@ -173,6 +181,8 @@ class Stream(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._tcp_socket: Any = None
         self._output: WriteBuffer | None = None
+        self._acks: TcpAcks | None = None  # created by the first `deliver`
+        self._resets = self._has_sent_eof = False
         self._pause_reasons: set[str] = set()
         self._flush_scheduled = False
         #: Whether the writes of one loop iteration are sent together.
@@ -246,13 +256,13 @@ class Stream(asyncio.BufferedProtocol):
         return self._tls is not None and self._tls.has_partial_record
 
     def write(self, data: bytes, on_written: WriteCallback | None = None) -> int:
-        """Queue bytes for sending and return `unsent`."""
+        """Queue bytes and return `unsent`. `on_written` is called once the kernel has them."""
         output = self._output
         if output is None:
             if on_written is not None:
                 self._soon(lambda: on_written(False))
             return 0
-        if not output.unsent:
+        if not (output.unsent or (self._acks is not None and self._acks.writes)):
             self.last_write_at = self._now()
         output.add(data if self._tls is None else self._tls.encrypt(data), on_written)
         if not self.coalesce_writes:
@@ -262,12 +272,46 @@ class Stream(asyncio.BufferedProtocol):
             self._soon(self.flush)
         return output.unsent
 
+    def deliver(self, data: bytes, on_arrived: WriteCallback) -> int:
+        """Like `write`, but wait for the peer's TCP acknowledgement where it can be read."""
+        acks, output, transport = self._acks, self._output, self._transport
+        if output is None or transport is None or self._tcp_socket is None:
+            return self.write(data, on_arrived)
+        if acks is None:
+            if not TcpAcks.IS_SUPPORTED:
+                return self.write(data, on_arrived)
+            acks = self._acks = TcpAcks(transport, output, self._in_transit, self._record_progress)
+            acks.needs_two_segments = self._tls is not None  # a handshake makes Linux delay ACKs
+        unsent = self.write(data)
+        acks.expect(on_arrived)
+        if not self._flush_scheduled:
+            acks.check()
+        return unsent
+
+    @property
+    def awaits_ack(self) -> bool:
+        """Whether the peer's TCP has yet to acknowledge bytes from `deliver`."""
+        return self._acks is not None and bool(self._acks.writes)
+
+    def limit_ack_wait(self) -> None:
+        """Keep a peer that does not read from delaying the listener's stop."""
+        if self._acks is not None:
+            self._acks.limit_wait()
+
+    def _record_progress(self) -> None:
+        self.last_write_at = self._now()
+
     def flush(self) -> None:
         """Pass buffered output to the transport."""
         self._flush_scheduled = False
-        output = self._output
+        output, acks = self._output, self._acks
         if output is not None:
-            output.flush()
+            if acks is None or not acks.writes:
+                output.flush()
+            else:
+                splits = acks.needs_two_segments and self.coalesce_writes
+                output.flush(acks.write_in_two_segments if splits else None)
+                acks.check()
             if self._pause_reasons and not output.unsent:
                 self._handler.on_flushed()  # asyncio will not call `resume_writing`
 
@@ -290,6 +334,8 @@ class Stream(asyncio.BufferedProtocol):
     def _complete_writes(self) -> None:
         if self._output is not None:
             self._output.notify_written()
+        if self._acks is not None:
+            self._acks.check()
         self._handler.on_flushed()
 
     def pause_reading(self, reason: str) -> None:
@@ -344,6 +390,8 @@ class Stream(asyncio.BufferedProtocol):
 
     def data_received(self, data: bytes) -> bool:
         """Process input. The result is that of `StreamHandler.on_data`."""
+        if self._acks is not None:
+            self._acks.check()  # a request must see the effect of the ACK that it carries
         self.bytes_in += len(data)
         self.last_read_at = self._now()
         if self._tls is None:
@@ -372,7 +420,7 @@ class Stream(asyncio.BufferedProtocol):
         return will_reply
 
     def _send(self, data: bytes) -> None:
-        if data and self._output is not None:
+        if data and self._output is not None and not self._has_sent_eof:
             if not self._output.unsent:
                 self.last_write_at = self._now()
             self._output.add(data)
@@ -384,6 +432,8 @@ class Stream(asyncio.BufferedProtocol):
         return self._transport is not None and not self._transport.is_closing()
 
     def _handle_eof(self) -> None:
+        if self._acks is not None:
+            self._acks.check()
         if not self.has_ended:
             self.has_ended = True
             self._handler.on_eof()
@@ -403,24 +453,42 @@ class Stream(asyncio.BufferedProtocol):
         if self._tls is None:
             self._handler.on_ready(None)
 
+    def send_eof(self) -> None:
+        """End the output, which must have been flushed."""
+        transport, acks = self._transport, self._acks
+        if transport is None or transport.is_closing() or self._has_sent_eof:
+            return
+        if self._tls is not None:
+            if acks is not None and acks.writes:
+                # A client that closes without reading close_notify sends a reset, but no ACK.
+                acks.afterwards(self.send_eof)
+                return
+            self._send(self._tls.close_notify())
+        try:
+            transport.write_eof()
+        except OSError:  # the client has already reset the connection
+            transport.abort()
+            return
+        self._has_sent_eof = True
+        if acks is not None:
+            acks.has_sent_eof = True
+
     def shutdown_write(self) -> None:
         """Send EOF and keep reading."""
-        if self._transport is not None and self._output is not None:
-            if self._tls is not None:
-                self._send(self._tls.close_notify())
-            try:
-                self._transport.write_eof()
-            except OSError:  # the client has already reset the connection
-                self._transport.abort()
-                return
+        self.send_eof()
+        if self._transport is not None and self._pause_reasons:
             self._pause_reasons.clear()
             if not self.has_ended:
                 self._transport.resume_reading()
 
     def close(self) -> None:
-        """Close after the transport has sent its buffer."""
-        if self._transport is not None:
-            if self._tls is not None and not self._transport.is_closing():
+        """Close once the transport has sent its buffer and the deliveries are acknowledged."""
+        if self._acks is not None and self._acks.writes:
+            self._acks.afterwards(self.close)
+            if self._tls is None and not self._resets:
+                self.send_eof()
+        elif self._transport is not None:
+            if self._tls is not None and not (self._resets or self._transport.is_closing()):
                 self._send(self._tls.close_notify())
             self._transport.close()
 
@@ -435,6 +503,7 @@ class Stream(asyncio.BufferedProtocol):
         """Make the kernel reset the connection if this process dies."""
         if self._tcp_socket is not None and self._transport is not None:
             reset_at_close(self._tcp_socket, on=on)
+            self._resets = on
 
     def close_after_fork(self) -> None:
         """Close the descriptor in a forked child without touching the event loop."""
@@ -453,6 +522,9 @@ class Stream(asyncio.BufferedProtocol):
             self._written = self._output.written
             output, self._output = self._output, None
             output.discard()
+        if self._acks is not None:
+            acks, self._acks = self._acks, None
+            acks.close(has_failed=exc is not None)
         self._handler.on_close(exc)
         self._handler = _NULL_HANDLER
 

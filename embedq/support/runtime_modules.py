@@ -40,6 +40,7 @@ JOB_MODULES: Final = (
     "embedq.jobs.workflows.async_steps",
     "embedq.jobs.workflows.task_scheduler",
     "embedq.jobs.workflows.unscheduled",
+    "embedq.storage.fileformat",
     "embedq.storage.postgres.election",
     "embedq.storage.postgres.readonly",
     "embedq.storage.read.outbox",

@@ -63,7 +63,12 @@ class Reader:
         self.soon: list[Any] = []
         read_buffer = memoryview(bytearray(MAX_READ_BYTES))
         self.stream = Stream(
-            self, now=lambda: 0.0, soon=self.soon.append, context=None, read_buffer=read_buffer
+            self,
+            now=lambda: 0.0,
+            soon=self.soon.append,
+            context=None,
+            read_buffer=read_buffer,
+            in_transit=set(),
         )
         self.stream.connection_made(cast("Any", self.transport))
 

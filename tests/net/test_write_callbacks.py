@@ -83,14 +83,14 @@ def test_completed_write_succeeds_although_the_next_write_fails(serve):
 
         def fail_a_write():
             stream._tcp_socket.shutdown(socket.SHUT_WR)
-            connection.write(b"x", results.append)
+            stream.write(b"x", results.append)
 
         def resume_with_a_failing_write():
             connection.site.soon(fail_a_write)
             resume_writing()
 
         stream.resume_writing = resume_with_a_failing_write
-        connection.write(RESPONSE, results.append)
+        stream.write(RESPONSE, results.append)
 
     assert serve(respond) == RESPONSE
     assert results == [True, False]

@@ -134,7 +134,11 @@ def test_pipelines_accept_queues_and_keyword_options(spark, tmp_path):
             pipelines.report(spark, tmp_path, tmp_path, startingTimestamp=1)
 
 
-def test_replay_distinguishes_the_messages_to_which_a_restore_gave_one_id(spark, tmp_path):
+def test_replay_distinguishes_the_messages_to_which_a_restore_gave_one_id(
+    spark, tmp_path, monkeypatch
+):
+    # Releases up to 0.10 skipped no seqs, and their archives remain.
+    monkeypatch.setattr("embedq.storage.sqlite.skip_lost_seqs", lambda reserved: reserved)
     folder, ids = tmp_path / "archive", set()
     with Broker(tmp_path / "q.db") as broker:
         broker.queue("orders", retain="1d")

@@ -112,21 +112,12 @@ def reset_at_close(sock: socket.socket, *, on: bool) -> None:
             raise
 
 
-def has_readable_bytes(fd: int) -> bool:
-    """Return whether a socket has received bytes that have not been read."""
+def readable_bytes(fd: int) -> int:
+    """Return the number of bytes that a socket has received and that have not been read."""
     import fcntl  # noqa: PLC0415  # see `is_supported`
     import termios  # noqa: PLC0415
 
-    return any(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)))
-
-
-def has_received_eof(fd: int) -> bool:
-    """Return whether the peer's EOF has arrived, even behind unread bytes. False if unknown."""
-    if not hasattr(select, "POLLRDHUP"):
-        return False
-    poller = new_poller()
-    poller.register(fd, select.POLLRDHUP)
-    return bool(poller.poll(0))
+    return int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
 
 
 def end_segment(fd: int, data: bytes) -> int:

@@ -101,20 +101,16 @@ def reset_at_close(sock: socket.socket, *, on: bool) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH", on, 0))
 
 
-def has_readable_bytes(fd: int) -> bool:
+def readable_bytes(fd: int) -> int:
     if not select.select([fd], [], [], 0)[0]:
-        return False
+        return 0
     sock = socket.socket(fileno=fd)
     try:
-        return bool(sock.recv(1, socket.MSG_PEEK))
+        return len(sock.recv(1 << 20, socket.MSG_PEEK))  # Python does not expose FIONREAD
     except OSError:
-        return False
+        return 0
     finally:
         sock.detach()
-
-
-def has_received_eof(_fd: int, /) -> bool:
-    return False
 
 
 def end_segment(_fd: int, _data: bytes, /) -> int:

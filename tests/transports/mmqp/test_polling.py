@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -113,12 +112,11 @@ def test_shutdown_between_parts_terminates_the_list(orders, broker, sends_more, 
         answer = b""
         while len(answer) < 1_000:  # until the second message is being sent
             answer += sock.recv(1_000)
-        stopping = threading.Thread(target=listener.close)
-        stopping.start()
-        wait_until(lambda: not is_open(listener.address))
+        (connection,) = listener.inner._site.connections
+        listener.inner._network.post(connection.drain)  # as at the end of the grace period
+        wait_until(lambda: connection.is_closing)
         while part := sock.recv(1 << 20):
             answer += part
-    stopping.join()
     # The error for unserved requests follows the list.
     error = b"MMQP|0.1|R|SHUTTING_DOWN||0" * sends_more
     assert answer.endswith(b"\0" + error)
@@ -159,14 +157,6 @@ def test_pipelined_poll_waits_for_the_previous_response_to_drain(orders, address
             answer += part
     assert answer.count(b"MMQP|0.1|M|") == 3
     wait_until(lambda: orders.stats().length == 0)
-
-
-def is_open(address) -> bool:
-    try:
-        socket.create_connection(address, 60).close()
-    except OSError:
-        return False
-    return True
 
 
 def test_skipped_messages_are_held_without_their_content(orders, address, monkeypatch):

@@ -166,7 +166,7 @@ class MmqpSession(Session):
     def _idle(self) -> None:
         """Close unless more input may follow, which would be lost but appear confirmed."""
         reading = self._wire.pending and not self._wire.closed
-        if self._has_ended or self._connection.site.is_draining:
+        if self._has_ended or self._connection.is_closing:
             self._finish("end")
         elif self.frames and not reading:  # wait for at least one request
             # TCP can split pipelined requests exactly at a request boundary, so a client that has

@@ -483,11 +483,6 @@ class Channel:
         self._members_changed()
         return True
 
-    def close(self) -> None:
-        """Stop delivering from all queues."""
-        for queue in self.queues.values():
-            queue.close()
-
     def update_window(self) -> None:
         """Recompute each queue's window after a member regains capacity."""
         for queue in self.queues.values():
