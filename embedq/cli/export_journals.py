@@ -45,7 +45,7 @@ class JournalReader:
 
         def read(db: Connection) -> list[Member]:  # a reader can repeat its query
             seen.clear()
-            return exported_journals.family(db, row, ChainMap(seen, self._seen))
+            return exported_journals.family(db, self._view.ids, row, ChainMap(seen, self._seen))
 
         members = self._view.read(read)
         self._seen.update(seen)

@@ -39,7 +39,12 @@ from embedq.jobs.encoding.values import ValueCodec, type_codec
 from embedq.jobs.unknown_threads import check_thread
 from embedq.jobs.workflows.blocks import mark_tasks, running_loop
 from embedq.jobs.workflows.call_digest import calls_differ, digest_calls, digest_to_store
-from embedq.jobs.workflows.children import checked_calls, child_results, stored_children
+from embedq.jobs.workflows.children import (
+    checked_calls,
+    child_results,
+    stored_children,
+    with_former_ids,
+)
 from embedq.jobs.workflows.concurrency import finish_steps
 from embedq.jobs.workflows.continuation import continuation
 from embedq.jobs.workflows.mismatches import has_calls
@@ -154,7 +159,13 @@ def _with_calls(
     request = WaitRequest(
         name, "gather", _timeout_ms(timeout), len(calls), stored, signals=signals
     )
-    differs = partial(calls_differ, current=digest, bodies=bodies, jobs=jobs)
+
+    def differs(earlier: str) -> bool:
+        forms = with_former_ids(waits, bodies)
+        return calls_differ(earlier, digest, bodies, jobs) and all(
+            calls_differ(earlier, digest_calls(each), each, jobs) for each in forms
+        )
+
     return _Wait(request, outcome, partial(stored_children, waits, name, calls), differs)
 
 

@@ -12,6 +12,8 @@ WARNING_PREFIX: Final = "\x1d"
 _SUSPENSION_PREFIX: Final = "\x1e"
 DECODED_PREFIX: Final = "\x1f"
 _START_PREFIX: Final = f"{NOTE_PREFIX}started "
+#: The start of the key for an id that an imported job had in another database.
+FORMER_ID_PREFIX: Final = f"{NOTE_PREFIX}was "
 #: The key which records that a run's timers have expired in another order than in a replay.
 REORDERED_TIMERS: Final = f"{NOTE_PREFIX}reordered"
 #: The start of the warning of a job that cannot get a Spark session. The error follows.

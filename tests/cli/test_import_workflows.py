@@ -203,6 +203,89 @@ def test_running_job_with_at_most_once_is_not_started_again(files):
     assert len(runs) == 1
 
 
+def resume_after_two_moves(files, function, before_export=lambda _: None):
+    """Run a job until it waits for "go", move it twice, and return its broker and its handle."""
+    source, first = files
+    second = replace(first, db=first.db.with_name("second.db"))
+
+    def declare(command):
+        broker = Broker(command.db, durability="normal")
+        child = broker.job(name="child", retry=ONCE)(lambda value: 1 / len(value))
+        return broker, broker.job(name="parent", retry=ONCE)(lambda: function(child))
+
+    def is_waiting():
+        wait = newest(broker, "parent").status().waiting_for
+        return wait is not None and wait.name == "go"
+
+    broker, parent = declare(source)
+    with broker:
+        parent.enqueue()
+        before_export(broker)
+        wait_until(is_waiting)
+    move(source, first)
+    move(first, second)
+    broker, _ = declare(second)
+    handle = newest(broker, "parent")
+    handle.signal("go", None)
+    return broker, handle
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_gather_whose_calls_have_the_id_of_the_parent_is_replayed(files, is_changed):
+    suffixes = ["a"]
+
+    def parent(child):
+        gather("all", [child.call([f"{eq.current_job().id}/{suffixes[-1]}"])])
+        wait_for("go")
+        return "done"
+
+    broker, handle = resume_after_two_moves(files, parent)
+    suffixes += ["b"] * is_changed
+    with broker:
+        if is_changed:
+            with pytest.raises(JobFailed, match="other arguments"):
+                handle.result(60)
+        else:
+            assert handle.result(60) == "done"
+
+
+def test_step_whose_name_has_the_id_of_the_job_is_not_repeated(files, shop):
+    def parent(_):
+        step(f"charge-{eq.current_job().id}", shop.effect, "charge")
+        wait_for("go")
+
+    broker, handle = resume_after_two_moves(files, parent)
+    with broker:
+        with pytest.raises(JobFailed, match=r"imported.*'charge-"):
+            handle.result(60)
+        assert shop.effects["charge"] == 1
+        broker.jobs.redrive([handle.id], accept_changes=True)
+        handle.result(60)
+
+
+def test_errors_of_children_keep_their_ids(files):
+    seen = []
+
+    def parent(child):
+        delayed = child.using(delay="1h")
+        calls = [child.call(""), delayed.call("a"), delayed.call("b")]
+        ids = [each.details["id"] for each in gather("all", calls, return_exceptions=True)]
+        seen.append(tuple(ids))
+        gather("report", [child.call(each) for each in ids])
+        wait_for("go")
+
+    def cancel(broker):
+        wait_until(lambda: states(broker).count("delayed") == 2)
+        for each in broker.jobs.list(state="delayed"):
+            broker.get_job(each.id).cancel()
+
+    broker, handle = resume_after_two_moves(files, parent, cancel)
+    with broker:
+        handle.result(60)
+    (ids,) = set(seen)
+    assert len(set(ids)) == 3
+
+
 def rewrite(source, change, *options):
     records = source.lines("export", *options)
     for record in records:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -110,6 +110,13 @@ def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Child
     return children
 
 
+def with_former_ids(waits: Waits, bodies: list[bytes]) -> Iterator[list[bytes]]:
+    """Yield the calls as an imported job has built them from each of its former ids."""
+    own = waits.job_id.encode()
+    for former in waits.journal.former_ids:
+        yield [body.replace(own, former.encode()) for body in bodies]
+
+
 def child_results(
     waits: Waits,
     wait: WaitRecord,
@@ -174,7 +181,7 @@ def _child_value(
 def _child_error(waits: Waits, wait: WaitRecord, job: str, seq: int, data: bytes) -> JobError:
     backend = waits.delivery.backend
     failure = msgspec.json.decode(data, type=ChildFailure)
-    id_ = backend.ids.encode(failure.first_seq or seq)
+    id_ = failure.former_id or backend.ids.encode(failure.first_seq or seq)
     error = job_error(job, id_, failure.state, failure.reason, failure.error, backend.path)
     if isinstance(error, JobFailed):
         failed = f"{wait.failed} of {wait.total} calls of gather {wait.name!r} did not succeed"

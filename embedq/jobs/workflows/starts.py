@@ -38,9 +38,28 @@ def _lost_journal(name: str) -> UsageError:
     return UsageError(
         f"the job was imported from a file that has no journals, such as an export of 0.10.0, so "
         f"its step or wait {name!r} may have finished before and could repeat an effect",
-        hint="export its original database again; to run the job from its beginning instead, "
-        "redrive it with --accept-changes",
+        hint="to run all such jobs from their beginning, use `embedq jobs redrive --search "
+        '"no journals" --accept-changes`; to continue them instead, export their original '
+        "database with this release, and import the records that have a journal with "
+        "--dedup-scope",
     )
+
+
+def _check_former_names(waits: Waits, name: str) -> None:
+    """Fail an imported job that has stored a step or wait under a name with its former id."""
+    journal = waits.journal
+    if journal.state.code.is_accepted or journal.has_entry(name):
+        return
+    for former_id in journal.former_ids:
+        former = name.replace(waits.job_id, former_id)
+        if former != name and (journal.has_entry(former) or journal.has_wait(former)):
+            error = UsageError(
+                f"the job was imported and has a new id, so its step or wait {former!r} is now "
+                f"named {name!r} and could repeat an effect",
+                hint="let this job use the former name and redrive it; to run the step or wait "
+                "again, redrive the job with --accept-changes",
+            )
+            waits.refuse(error)
 
 
 class Start:
@@ -53,6 +72,8 @@ class Start:
         journal = waits.journal
         if journal.state.code.is_journal_lost:
             waits.refuse(_lost_journal(name))
+        if journal.former_ids:
+            _check_former_names(waits, name)
         caller = journal.callers.current()
         self._is_thread = caller.is_thread
         if not is_sleep:

@@ -12,6 +12,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from embedq.ids import MessageIds
 from embedq.storage import descendants, job_state_keys
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID, exists
@@ -143,7 +144,9 @@ def have_journals(db: Connection, table: str, queue: int, seqs: range) -> dict[i
     return {seq: bool(found) for seq, found in rows}
 
 
-def family(db: Connection, row: Stored | DeadRow, seen: KeyPositions) -> list[Member]:
+def family(
+    db: Connection, ids: MessageIds, row: Stored | DeadRow, seen: KeyPositions
+) -> list[Member]:
     """Return a job and then its unfinished and failed descendants, or nothing if it is gone.
 
     An import stores them together, ahead of the records between them. So the jobs that precede a
@@ -158,7 +161,8 @@ def family(db: Connection, row: Stored | DeadRow, seen: KeyPositions) -> list[Me
     rows: dict[int, Stored | DeadRow | None] = {root.seq: root}
     members, remaining = [], [root]
     for each in remaining:  # it grows
-        found = _journal(db, each.seq)
+        is_started = each is root or _has_journal(db, each.seq)
+        found = _journal(db, ids, each.seq) if is_started else Journal(each.seq)
         members.append(Member(each, found))
         calls = (call for calls in found.children.values() for call in calls)
         related = [*(call.seq for call in calls if call.seq != NO_SEQ), *found.adopted]
@@ -169,6 +173,11 @@ def family(db: Connection, row: Stored | DeadRow, seen: KeyPositions) -> list[Me
                 rows[seq] = job = _unfinished_or_failed(db, seq)
                 remaining += [job] if job else []
     return members
+
+
+def _has_journal(db: Connection, seq: int) -> bool:
+    query = f"SELECT {_HAS_JOURNAL} FROM (SELECT CAST(? AS BIGINT) AS seq) m"
+    return bool(db.execute(query, (seq,)).fetchone()[0])
 
 
 def _unfinished_or_failed(db: Connection, seq: int) -> Stored | DeadRow | None:
@@ -193,7 +202,7 @@ def _select(db: Connection, kind: type[_Row], source: str, *values: object) -> l
     return [kind(*row) for row in rows.fetchall()]
 
 
-def _journal(db: Connection, seq: int) -> Journal:
+def _journal(db: Connection, ids: MessageIds, seq: int) -> Journal:
     own = f"WHERE seq=? ORDER BY {SORTED_ID}"
     # The wait without a name holds the adopted children.
     waits = [wait for wait in _select(db, Wait, f"job_wait {own}", seq) if wait.name]
@@ -201,13 +210,17 @@ def _journal(db: Connection, seq: int) -> Journal:
         "job_child WHERE wait=(SELECT id FROM job_wait WHERE seq=? AND name=?) ORDER BY position"
     )
     children = {
-        wait.name: list(map(_without_other_seqs, _select(db, Child, calls, seq, wait.name)))
+        wait.name: [
+            _without_other_seqs(ids, wait, child)
+            for child in _select(db, Child, calls, seq, wait.name)
+        ]
         for wait in waits
         if wait.kind == "gather"
     }
     direct = {child.seq for each in children.values() for child in each}
     state = journal.get_state(db, seq)
     notes = {key: n for key, n in state.attempts.items() if not job_state_keys.has_seq(key)}
+    notes[job_state_keys.FORMER_ID_PREFIX + ids.encode(state.origin or seq)] = 1
     return Journal(
         seq,
         replace(state, origin=None, attempts=notes),
@@ -221,10 +234,15 @@ def _journal(db: Connection, seq: int) -> Journal:
     )
 
 
-def _without_other_seqs(child: Child) -> Child:
-    """Remove the seqs that an import cannot translate, because they would name other messages."""
+def _without_other_seqs(ids: MessageIds, wait: Wait, child: Child) -> Child:
+    """Remove the seqs that an import cannot translate, because they would name other messages.
+
+    A child's error keeps its id if the parent may have received it, or the child gets no new id.
+    """
     if child.state in {"failed", "cancelled"} and crc32(child.result) == child.crc:
         failure = msgspec.json.decode(child.result, type=ChildFailure)
+        if failure.former_id is None and (wait.state != "open" or failure.error is None):
+            failure = replace(failure, former_id=ids.encode(failure.first_seq or child.seq))
         result = msgspec.json.encode(replace(failure, first_seq=None))
         child = replace(child, crc=crc32(result), result=result)
     return replace(child, seq=NO_SEQ) if child.state in {"succeeded", "cancelled"} else child

@@ -133,6 +133,12 @@ class WorkflowState(msgspec.Struct, frozen=True):
         found = (item for item in self.attempts.items() if item[0].startswith(prefix))
         return {key.removeprefix(prefix): bool(value) for key, value in found}
 
+    @property
+    def former_ids(self) -> list[str]:
+        """The ids that an imported job had while it wrote its journal in other databases."""
+        prefix = job_state_keys.FORMER_ID_PREFIX
+        return [key.removeprefix(prefix) for key in self.attempts if key.startswith(prefix)]
+
 
 class StoredOrder(msgspec.Struct, frozen=True):
     """What an async job needs to replay the outcomes of several tasks in their order.

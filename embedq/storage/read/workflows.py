@@ -127,6 +127,8 @@ class ChildFailure(msgspec.Struct, frozen=True):
     error: ErrorInfo | None = None
     #: The seq that the child had before its redrives. Stored data of 0.3.0 lacks it.
     first_seq: int | None = None
+    #: The child's id in the database from which its parent was imported.
+    former_id: str | None = None
 
 
 class ChildPage(msgspec.Struct, frozen=True):
