@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Callable
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
 from embedq.access.view import StoreView
+from embedq.cli.line_input import BATCH_BYTES
 from embedq.storage.database import Connection
 from embedq.storage.read import exported_journals
 from embedq.storage.read.exported_journals import Child, Error, Journal, KeyPositions, Member
@@ -18,38 +19,44 @@ from embedq.storage.rows import DeadRow, Stored
 
 _Failure = TypeVar("_Failure", Error, Child)
 
-#: The seqs that one query checks for journals. Dead letters are not exported in seq order.
-_MESSAGE_WINDOW: Final = 5_000
-
 
 class JournalReader:
     """Finds the journals of the rows of one job queue. Most jobs have none."""
 
-    def __init__(self, view: StoreView, queue: int) -> None:
+    def __init__(self, view: StoreView) -> None:
         self._view = view
-        self._queue = queue
-        self._window = range(0)
-        self._has_journal: dict[int, bool] = {}
         self._seen: KeyPositions = {}
 
-    def family(self, row: Stored | DeadRow) -> list[Member] | None:
-        """Return None for a job without a journal, and no members for one that has just ended."""
-        if row.seq not in self._window:
-            table, size = ("dead", 1) if isinstance(row, DeadRow) else ("msg", _MESSAGE_WINDOW)
-            self._window = range(row.seq, row.seq + size)
-            query = exported_journals.have_journals
-            self._has_journal = self._view.read(query, table, self._queue, self._window)
-        if not self._has_journal.get(row.seq, True):
-            return None
+    def families(self, rows: Sequence[Stored | DeadRow]) -> Iterator[list[Member] | None]:
+        """Yield None for each job without a journal, and no members for one that has just ended.
+
+        The rows must be of one type. They share a read, because each read can open a connection.
+        """
+        while rows:
+            found, seen = self._view.read(self._read, rows)
+            self._seen.update(seen)
+            yield from found
+            rows = rows[len(found) :]
+
+    def _read(
+        self, db: Connection, rows: Sequence[Stored | DeadRow]
+    ) -> tuple[list[list[Member] | None], KeyPositions]:
+        """Return as many families as fit in a batch. A reader can repeat this query."""
+        table = "dead" if isinstance(rows[0], DeadRow) else "msg"
+        plain = exported_journals.without_journals(db, table, [row.seq for row in rows])
         seen: KeyPositions = {}
-
-        def read(db: Connection) -> list[Member]:  # a reader can repeat its query
-            seen.clear()
-            return exported_journals.family(db, self._view.ids, row, ChainMap(seen, self._seen))
-
-        members = self._view.read(read)
-        self._seen.update(seen)
-        return members
+        found: list[list[Member] | None] = []
+        size = 0
+        for row in rows:
+            if row.seq in plain:
+                found.append(None)
+                continue
+            members = exported_journals.family(db, self._view.ids, row, ChainMap(seen, self._seen))
+            found.append(members)
+            size += len(msgspec.msgpack.encode([(m.row.body, m.journal) for m in members]))
+            if size >= BATCH_BYTES:
+                break
+        return found, seen
 
 
 def redact_errors(journal: Journal, hide: Callable[[str], str]) -> Journal:

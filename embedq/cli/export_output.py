@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from embedq.broker.redactor import Redactor
 from embedq.cli import output
 from embedq.cli.export_journals import JournalReader, redact_errors
 from embedq.cli.formatting import iso, json_message, stored_headers
+from embedq.cli.line_input import BATCH_BYTES, BATCH_LINES
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
@@ -22,6 +24,8 @@ from embedq.storage.read.exported_journals import Member
 from embedq.storage.rows import DeadRow, Stored
 
 Record = dict[str, Any]
+#: A row, and whether every group has settled it.
+Item = tuple[Stored | DeadRow, bool]
 
 
 class RecordBuilder:
@@ -36,14 +40,21 @@ class RecordBuilder:
         self._groups: dict[int, str] = {}
         self._load_names()
         is_job = queue.name in view.job_queues()
-        self._journals = JournalReader(view, queue.id) if is_job else None
+        self._journals = JournalReader(view) if is_job else None
 
-    def build(self, row: Stored | DeadRow, *, is_settled: bool = False) -> Record | None:
-        """Return the record of a row, or None for a job that has ended since it was read."""
-        family = None if self._journals is None or is_settled else self._journals.family(row)
-        if family is None:
-            return self._fields(row, is_settled=is_settled)
-        return self._with_journal(family) if family else None
+    def build(self, items: Iterable[Item]) -> Iterator[Record]:
+        """Yield the records of rows, except for jobs that have ended since they were read."""
+        if self._journals is None:
+            yield from (self._fields(row, is_settled=is_settled) for row, is_settled in items)
+            return
+        for batch in _batches(items):
+            families = self._journals.families([row for row, settled in batch if not settled])
+            for row, is_settled in batch:
+                family = None if is_settled else next(families)
+                if family is None:
+                    yield self._fields(row, is_settled=is_settled)
+                elif family:
+                    yield self._with_journal(family)
 
     def _load_names(self) -> None:
         queues, groups = self._view.catalogue()
@@ -112,6 +123,18 @@ class RecordBuilder:
             "content_type": content_type(row.kind),
             **output.json_body(row.body),
         }
+
+
+def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
+    batch: list[Item] = []
+    size = 0
+    for item in items:
+        batch.append(item)
+        size += len(item[0].body)
+        if len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    yield batch
 
 
 def error_fields(error: ErrorInfo | None, redact: Redactor) -> Record:

@@ -11,6 +11,8 @@ import pytest
 
 import embedq as eq
 from embedq import Broker, JobFailed, RetryPolicy, gather, step, wait_for
+from embedq.access.view import StoreView
+from embedq.storage.writer import Writer
 from tests.polling import wait_until
 
 ONCE = RetryPolicy(1, base=0)
@@ -284,6 +286,44 @@ def test_errors_of_children_keep_their_ids(files):
         handle.result(60)
     (ids,) = set(seen)
     assert len(set(ids)) == 3
+
+
+def test_started_and_waiting_jobs_share_reads_and_commits(files, shop, monkeypatch):
+    source, target = files
+    with shop.open(source) as broker:
+        for number in range(50):
+            shop.pack.enqueue("slow")
+            shop.pack.using(delay="1h").enqueue(str(number))
+        wait_until(lambda: len(broker.jobs.list(state="suspended")) == 50)
+    calls = Counter()
+
+    def count(owner, name):
+        original = getattr(owner, name)
+
+        def counted(*args, **kwargs):
+            calls[name] += 1
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count(StoreView, "read")
+    count(Writer, "run")
+    assert move(source, target)["messages"] == 100
+    assert 0 < calls["read"] < 20
+    assert 0 < calls["run"] < 20
+    exported, imported = (
+        [(record["body"], record["journal"] is None) for record in each.lines("export")]
+        for each in files
+    )
+    assert imported == exported
+
+
+def test_export_of_large_journals_takes_several_reads(files, shop, monkeypatch):
+    source, target = files
+    start_sale(shop, source, ["slow"] * 3, ["suspended"] * 4)
+    monkeypatch.setattr("embedq.cli.export_journals.BATCH_BYTES", 1)
+    assert len(source.lines("export", "store")) == 3
+    assert move(source, target)["messages"] == 4
 
 
 def rewrite(source, change, *options):

@@ -24,7 +24,7 @@ from embedq.broker.dead_letters import period_ms
 from embedq.broker.redactor import Redactor
 from embedq.cli import database, output
 from embedq.cli.export_input import needs_apostrophe
-from embedq.cli.export_output import RecordBuilder, error_fields
+from embedq.cli.export_output import Item, RecordBuilder, error_fields
 from embedq.cli.formatting import iso, pluralize
 from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.values import UserPath, parse_period
@@ -188,7 +188,12 @@ class _Dataset(NamedTuple):
 def _messages(
     view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, redact: Redactor
 ) -> Iterator[Record]:
-    records = RecordBuilder(view, queue, redact)
+    return RecordBuilder(view, queue, redact).build(_message_rows(view, queue, period))
+
+
+def _message_rows(
+    view: StoreView, queue: StoredQueue | QueueHandle, period: _Period
+) -> Iterator[Item]:
     offset_groups = [g.id for g in view.queue(queue.name).groups if g.hold_ms is not None]
     settled: dict[int, bool] = {}
     for message in view.iter_messages(queue.id):
@@ -196,17 +201,14 @@ def _messages(
             continue
         if message.seq not in settled:
             settled = view.settled_from(queue.id, message.seq, offset_groups)
-        if record := records.build(message, is_settled=settled.get(message.seq, False)):
-            yield record
+        yield message, settled.get(message.seq, False)
 
 
 def _dead_letters(
     view: StoreView, queue: StoredQueue | QueueHandle, period: _Period, redact: Redactor
 ) -> Iterator[Record]:
-    records = RecordBuilder(view, queue, redact)
-    for row in view.iter_dead_letters(queue.id):
-        if period.includes(row.died) and (record := records.build(row)):
-            yield record
+    rows = (row for row in view.iter_dead_letters(queue.id) if period.includes(row.died))
+    return RecordBuilder(view, queue, redact).build((row, False) for row in rows)
 
 
 def _history(

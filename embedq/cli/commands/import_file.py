@@ -24,11 +24,13 @@ from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
 from embedq.names import check_queue_name
+from embedq.storage.read.exported_journals import NO_SEQ, Journal
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend, QueueHandle
 
 _CONTINUE: Final = "run the same command again to continue without duplicates"
+_NO_JOURNAL: Final = Journal(NO_SEQ)
 
 
 @click.command("import")
@@ -192,20 +194,19 @@ class _Importer:
         self._counts["settled"] += len(batch) - len(wanted)
         # Order matters only within a queue, so each queue needs only one commit per batch.
         wanted.sort(key=lambda record: record.queue)
-        runs = groupby(wanted, lambda record: (record.queue, record.journal is not None))
-        for (name, has_journals), run in runs:
+        for name, run in groupby(wanted, lambda record: record.queue):
             records = [each for each in run if not self._was_brought_along(each)]
             queue = self._declare(backend, name, is_job=any(each.is_job for each in records))
             new = [each for each in records if not self._is_stored(backend, queue, each)]
             self._counts["duplicates"] += len(records) - len(new)
             known = {None, *(each.name for each in queue.groups)}
-            letters = [each.letter for each in new if each.letter is not None]
-            if has_journals:
-                self._add_jobs(backend, queue, new)
-            else:
-                self._put(backend, queue, [each for each in new if each.letter is None])
-                self._add_letters(backend, queue, letters)
-            self._report_new_groups(queue.name, known, letters)
+            for part in _parts(queue, new):
+                if any(each.journal is not None for each in part):
+                    self._add_jobs(backend, part)
+                else:
+                    self._put(backend, queue, [each for each in part if each.letter is None])
+                    self._add_letters(backend, queue, _letters(part))
+            self._report_new_groups(queue.name, known, _letters(new))
 
     def _declare(self, backend: Backend, name: str, *, is_job: bool) -> QueueHandle:
         queue: QueueHandle = backend.declare(name, {})
@@ -218,17 +219,16 @@ class _Importer:
         """Return whether this import has already stored and counted a record as a relative."""
         return self._relatives.pop(record.message.dedup_key, False)
 
-    def _add_jobs(self, backend: Backend, queue: QueueHandle, records: list[Record]) -> None:
-        for part in _parts(queue, records):
-            members = [self._members(backend, record) for record in part]
-            families = [Family(list(map(_job, new)), existing) for new, existing in members]
-            for (new, _), stored in zip(members, backend.admin.import_jobs(families), strict=True):
-                if not (stored[0] or self._was_brought_along(new[0])):
-                    self._counts["duplicates"] += 1
-                for record in compress(new, stored):
-                    self._counts["messages" if record.letter is None else "dead_letters"] += 1
-                    if record is not new[0]:
-                        self._relatives[record.message.dedup_key] = True
+    def _add_jobs(self, backend: Backend, records: list[Record]) -> None:
+        members = [self._members(backend, record) for record in records]
+        families = [Family(list(map(_job, new)), existing) for new, existing in members]
+        for (new, _), stored in zip(members, backend.admin.import_jobs(families), strict=True):
+            if not (stored[0] or self._was_brought_along(new[0])):
+                self._counts["duplicates"] += 1
+            for record in compress(new, stored):
+                self._counts["messages" if record.letter is None else "dead_letters"] += 1
+                if record is not new[0]:
+                    self._relatives[record.message.dedup_key] = True
 
     def _members(self, backend: Backend, record: Record) -> tuple[list[Record], list[int]]:
         """Return a job with the relatives to import, and the seqs of those in their origin."""
@@ -263,11 +263,13 @@ class _Importer:
                 )
 
     def _put(self, backend: Backend, queue: QueueHandle, records: list[Record]) -> None:
-        for part in _parts(queue, records):
-            receipts = backend.put_drafts(queue, [record.message for record in part], 0.0)
-            self._counts.update(
-                "duplicates" if each.duplicate else "messages" for each in receipts
-            )
+        if records:
+            receipts = backend.put_drafts(queue, [record.message for record in records], 0.0)
+            for each, receipt in zip(records, receipts, strict=True):
+                if not receipt.duplicate:
+                    self._counts["messages"] += 1
+                elif not self._was_brought_along(each):
+                    self._counts["duplicates"] += 1
 
     def _is_stored(self, backend: Backend, queue: QueueHandle, record: Record) -> bool:
         """Return whether the queue is the record's origin and still has it."""
@@ -286,12 +288,15 @@ class _Importer:
 
 def _parts(queue: QueueHandle, records: list[Record]) -> list[list[Record]]:
     """Fill a bounded queue as far as possible. Do not wait, because there may be no consumer."""
-    if queue.policy.max_length is None:
+    if queue.policy.max_length is None or all(each.letter for each in records):
         return [records] if records else []
     return [[each] for each in records]
 
 
+def _letters(records: list[Record]) -> list[ImportedLetter]:
+    return [each.letter for each in records if each.letter is not None]
+
+
 def _job(record: Record) -> ImportedJob:
-    assert record.journal is not None  # noqa: S101  # `parse_record` checks the relatives
     content = record.message if record.letter is None else None
-    return ImportedJob(record.queue, content, record.letter, record.journal)
+    return ImportedJob(record.queue, content, record.letter, record.journal or _NO_JOURNAL)

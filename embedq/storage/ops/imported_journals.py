@@ -50,15 +50,17 @@ class AddJournals(Op, msgspec.Struct):
     def execute(self, tx: Transaction) -> None:
         ops = {id(each.op): each.op for family in self.families for each in family.members}
         new = {op.seqs[position] for op in ops.values() for position in op.stored}
+        journals = (each.journal for family in self.families for each in family.members)
+        if any(each.waits or each.adopted for each in journals):
+            tx.workflows.queues.update(job_queries.job_queue_ids(tx.connection).values())
         for members, existing in self.families:
             seqs = {each.journal.seq: each.op.seqs[each.position] for each in members}
             seqs |= {seq: seq for seq in existing}
-            if len(seqs) > 1 or members[0].journal.waits:
-                tx.workflows.queues.update(job_queries.job_queue_ids(tx.connection).values())
             for each in members:
                 if (seq := seqs[each.journal.seq]) in new:
                     new.remove(seq)
-                    _add_journal(tx, seq, each.journal, seqs)
+                    if each.journal != Journal(each.journal.seq):
+                        _add_journal(tx, seq, each.journal, seqs)
 
 
 def _add_journal(tx: Transaction, seq: int, journal: Journal, seqs: Mapping[int, int]) -> None:

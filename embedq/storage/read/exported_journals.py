@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from embedq.ids import MessageIds
 from embedq.storage import descendants, job_state_keys
 from embedq.storage.database import Connection
-from embedq.storage.dialect import SORTED_ID, exists
+from embedq.storage.dialect import SORTED_ID, exists, listed, lookup
 from embedq.storage.read import jobs as job_queries, journal, queries
 from embedq.storage.read.journal import StepErrorState, WorkflowState
 from embedq.storage.read.workflows import ChildFailure, StoredWaitKind, WaitState, Winner
@@ -137,11 +137,11 @@ _Row = TypeVar("_Row", Step, Error, Signal, Child, Wait)
 KeyPositions = MutableMapping[tuple[int, str], int]
 
 
-def have_journals(db: Connection, table: str, queue: int, seqs: range) -> dict[int, bool]:
-    """Return whether each of a queue's rows in "msg" or "dead" has a journal, by seq."""
-    query = f"SELECT seq,{_HAS_JOURNAL} FROM {table} m WHERE seq>=? AND seq<? AND +queue=?"
-    rows = db.execute(query, (seqs.start, seqs.stop, queue))
-    return {seq: bool(found) for seq, found in rows}
+def without_journals(db: Connection, table: str, seqs: list[int]) -> set[int]:
+    """Return those of some seqs that are still in "msg" or "dead", and have no journal."""
+    source = f"{listed()} {lookup(f'{table} m', 'm.seq=j.value')}"
+    rows = db.execute(f"SELECT m.seq FROM {source} WHERE NOT ({_HAS_JOURNAL})", (str(seqs),))
+    return {seq for (seq,) in rows.fetchall()}
 
 
 def family(
@@ -204,8 +204,10 @@ def _select(db: Connection, kind: type[_Row], source: str, *values: object) -> l
 
 def _journal(db: Connection, ids: MessageIds, seq: int) -> Journal:
     own = f"WHERE seq=? ORDER BY {SORTED_ID}"
-    # The wait without a name holds the adopted children.
-    waits = [wait for wait in _select(db, Wait, f"job_wait {own}", seq) if wait.name]
+    stored = _select(db, Wait, f"job_wait {own}", seq)
+    has_gather = any(wait.kind == "gather" for wait in stored)
+    # The gather without a name holds the adopted children.
+    waits = [wait for wait in stored if wait.name]
     calls = (
         "job_child WHERE wait=(SELECT id FROM job_wait WHERE seq=? AND name=?) ORDER BY position"
     )
@@ -217,6 +219,7 @@ def _journal(db: Connection, ids: MessageIds, seq: int) -> Journal:
         for wait in waits
         if wait.kind == "gather"
     }
+    unfinished = descendants.unfinished(db, seq) if has_gather else []
     direct = {child.seq for each in children.values() for child in each}
     state = journal.get_state(db, seq)
     notes = {key: n for key, n in state.attempts.items() if not job_state_keys.has_seq(key)}
@@ -229,7 +232,7 @@ def _journal(db: Connection, ids: MessageIds, seq: int) -> Journal:
         _select(db, Signal, f"job_signal {own}", seq),
         waits,
         children,
-        sorted(set(descendants.unfinished(db, seq)) - direct),
+        sorted(set(unfinished) - direct),
         has_start_marker=job_state_keys.start_marker(seq) in state.attempts,
     )
 
