@@ -81,6 +81,14 @@ def test_zbus_queue_has_the_settings_of_any_other(broker, headers):
     assert info("q").policy.changed(protocol_defaults=False) == info("fresh").policy
 
 
+def test_zbus_client_that_creates_a_removed_queue_keeps_the_bound_of_the_application(broker):
+    broker.queue("q", max_length=7, when_full="drop_oldest")
+    with closing(Http(broker.listen("zbus://127.0.0.1:0"))) as client:
+        for command in ("create", "remove", "create"):
+            assert client.query(cmd=command, mq="q").status == 200
+    assert broker.stats().queue("q").max_length == 7
+
+
 @pytest.mark.parametrize(("option", "expected"), [("", None), ("?memory=1000", 1000)])
 def test_listener_removes_the_default_bound_of_an_earlier_release(broker, option, expected):
     bound = {"max_length": 1000, "when_full": "drop_oldest"}

@@ -470,9 +470,8 @@ class CreateCommand:
         """Run on a worker thread. Return (the queue is new, the checksum matches)."""
         is_new = was_removed or self._queue not in admin.queues()
         if is_new:
-            settings = self._settings()
-            policy = self._creator.declare_defaults(self._queue, settings).policy
-            if not settings and policy.when_full == "drop_oldest":
+            policy = self._creator.declare_defaults(self._queue, self._settings()).policy
+            if self._type in (DISK, DB) and policy.when_full == "drop_oldest":
                 # Stored data: a removed `memory` queue of an earlier release has kept its bound.
                 admin.declare(self._queue, {"max_length": None})
         if self._offset is not None and self._offset >= 0 and self._checksum is not None:
