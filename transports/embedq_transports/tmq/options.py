@@ -45,7 +45,7 @@ class ListenerConfig:
     pull_as_channel: bool = False
     replace: bool = False
     deliveries: ProducerAck = ProducerAck.AUTO
-    redeliveries: int = 0
+    redeliveries: int = LIMITS.attempts_max
     window: int = 1_024
     ping_s: float = 120.0
     response_timeout_s: float = 30.0
