@@ -52,8 +52,7 @@ class Journal:
         load = partial(backend.admin.job_journal, with_order=is_async)
         stored = call_store(delivery, load, delivery.seq)
         self._clock_offset = stored.now - backend.now_ms()
-        self.state = stored.state
-        self.former_ids = self.state.former_ids
+        self.state, self.former_ids = stored.state, stored.state.former_ids
         #: The result of each finished step. An empty one must be read from the host.
         self.results = dict(zip(stored.steps, stored.results, strict=True))
         self.sleeps = set(stored.sleeps)
