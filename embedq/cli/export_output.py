@@ -7,21 +7,19 @@ from typing import Any
 
 import msgspec
 
-from embedq.access.records import StoredQueue
+from embedq.access.journals import JournalReader, Member, redact_errors
+from embedq.access.records import DeadRow, Stored, StoredQueue
 from embedq.access.view import StoreView
 from embedq.broker.backend import QueueHandle
 from embedq.broker.dead_letters import decode_attempts
 from embedq.broker.redactor import Redactor
 from embedq.cli import output
-from embedq.cli.export_journals import JournalReader, redact_errors
 from embedq.cli.formatting import iso, json_message, stored_headers
 from embedq.cli.line_input import BATCH_BYTES, BATCH_LINES
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
-from embedq.storage.read.exported_journals import Member
-from embedq.storage.rows import DeadRow, Stored
 
 Record = dict[str, Any]
 #: A row, and whether every group has settled it.

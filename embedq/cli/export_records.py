@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from embedq.access.journals import LOST_JOURNAL, Journal
 from embedq.broker.imported import ImportedLetter
 from embedq.errors import InvalidPayload, short_repr
 from embedq.lifecycle import Reason
@@ -17,8 +18,6 @@ from embedq.limits import LIMITS
 from embedq.message import Draft, ErrorInfo, draft
 from embedq.names import check_group_name, check_queue_name
 from embedq.payload import CONTENT_TYPES, TEXT
-from embedq.storage.read.exported_journals import Journal
-from embedq.storage.read.journal import StoredCode, WorkflowState
 
 T = TypeVar("T")
 
@@ -26,8 +25,6 @@ T = TypeVar("T")
 DEDUP_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
 _KINDS: Final = {name: kind for kind, name in CONTENT_TYPES.items()} | {"text/plain": TEXT}
 _CORRECT: Final = "correct or remove the record"
-#: The exports of releases up to 0.10.0 do not say whether a job had started.
-_LOST_JOURNAL: Final = Journal(0, WorkflowState(code=StoredCode(is_journal_lost=True)))
 
 
 class Record(NamedTuple):
@@ -105,7 +102,7 @@ def parse_record(
 def _journal(fields: Mapping[str, Any]) -> tuple[Journal | None, list[dict[str, Any]]]:
     """Return the journal of a job, and the fields of its relatives."""
     if "journal" not in fields:
-        return _LOST_JOURNAL, []
+        return LOST_JOURNAL, []
     value = fields["journal"]
     try:
         if isinstance(value, str):

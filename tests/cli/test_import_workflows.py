@@ -321,7 +321,7 @@ def test_started_and_waiting_jobs_share_reads_and_commits(files, shop, monkeypat
 def test_export_of_large_journals_takes_several_reads(files, shop, monkeypatch):
     source, target = files
     start_sale(shop, source, ["slow"] * 3, ["suspended"] * 4)
-    monkeypatch.setattr("embedq.cli.export_journals.BATCH_BYTES", 1)
+    monkeypatch.setattr("embedq.access.journals._READ_BYTES", 1)
     assert len(source.lines("export", "store")) == 3
     assert move(source, target)["messages"] == 4
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from embedq.access.journals import EMPTY_JOURNAL
 from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
@@ -24,13 +25,11 @@ from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidPayload, UnknownMessage
 from embedq.names import check_queue_name
-from embedq.storage.read.exported_journals import NO_SEQ, Journal
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend, QueueHandle
 
 _CONTINUE: Final = "run the same command again to continue without duplicates"
-_NO_JOURNAL: Final = Journal(NO_SEQ)
 
 
 @click.command("import")
@@ -299,4 +298,4 @@ def _letters(records: list[Record]) -> list[ImportedLetter]:
 
 def _job(record: Record) -> ImportedJob:
     content = record.message if record.letter is None else None
-    return ImportedJob(record.queue, content, record.letter, record.journal or _NO_JOURNAL)
+    return ImportedJob(record.queue, content, record.letter, record.journal or EMPTY_JOURNAL)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from embedq.broker.admin import Admin
 from embedq.errors import QueueNotFound
+
+if TYPE_CHECKING:
+    from embedq.net import Admin
 
 _FORMER_DEFAULT: Final = 1000
 

@@ -4,20 +4,36 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
 from embedq.access.view import StoreView
-from embedq.cli.line_input import BATCH_BYTES
 from embedq.storage.database import Connection
 from embedq.storage.read import exported_journals
-from embedq.storage.read.exported_journals import Child, Error, Journal, KeyPositions, Member
+from embedq.storage.read.exported_journals import (
+    NO_SEQ,
+    Child,
+    Error,
+    Journal,
+    KeyPositions,
+    Member,
+)
+from embedq.storage.read.journal import StoredCode, WorkflowState
 from embedq.storage.rows import DeadRow, Stored
 
+__all__ = ["EMPTY_JOURNAL", "LOST_JOURNAL", "Journal", "JournalReader", "Member", "redact_errors"]
+
 _Failure = TypeVar("_Failure", Error, Child)
+
+#: The journal of a job that has not started.
+EMPTY_JOURNAL: Final = Journal(NO_SEQ)
+#: The exports of releases up to 0.10.0 do not say whether a job had started.
+LOST_JOURNAL: Final = Journal(NO_SEQ, WorkflowState(code=StoredCode(is_journal_lost=True)))
+#: A read ends after the family that reaches this size.
+_READ_BYTES: Final = 1 << 20
 
 
 class JournalReader:
@@ -54,7 +70,7 @@ class JournalReader:
             members = exported_journals.family(db, self._view.ids, row, ChainMap(seen, self._seen))
             found.append(members)
             size += len(msgspec.msgpack.encode([(m.row.body, m.journal) for m in members]))
-            if size >= BATCH_BYTES:
+            if size >= _READ_BYTES:
                 break
         return found, seen
 
