@@ -19,7 +19,7 @@ from embedq.broker.core import BarrierTask, ExclusiveOpsTask
 from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Nack, Released
 from embedq.broker.encoding import row_from_draft
 from embedq.broker.engine import Engine
-from embedq.broker.imported import ImportedLetter
+from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
 from embedq.broker.leases import RecoveredLeases
 from embedq.broker.put import RowsPut
@@ -33,6 +33,7 @@ from embedq.message import Draft
 from embedq.storage import ops
 from embedq.storage.ops.prefetch import SetStarted, Withhold
 from embedq.storage.ops.recovery import MarkVerified
+from embedq.storage.read import exported_journals
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.sqlite import boot_checksum
 from embedq.storage.staged import Part
@@ -326,6 +327,24 @@ def dead_letters(d):
     queue.group("imported", start="end")
     queue.dead.redrive(all=True, limit=4)
     queue.dead.purge(all=True)
+
+
+@scenario
+def imported_jobs(d):
+    d.engine.declare("imported", {})
+    d.engine.admin.job_register("imported")
+    yield
+    child = exported_journals.Child(0, 2, True, None, 0, b"")
+    wait = exported_journals.Wait(
+        "all", "gather", "open", 0, None, None, 1, 0, 0, "", 0, 0, None, None, 0, None, None, None
+    )
+    journals = [
+        exported_journals.Journal(1, waits=[wait], children={"all": [child]}, adopted=[3]),
+        exported_journals.Journal(2),
+        exported_journals.Journal(3),
+    ]
+    jobs = [ImportedJob("imported", Draft(b'{"job":"a"}'), None, each) for each in journals]
+    d.engine.admin.import_jobs([Family(jobs)])
 
 
 @scenario
