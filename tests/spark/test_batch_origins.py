@@ -9,24 +9,13 @@ from embedq import Broker, InvalidOption, MessagesGone, WrongVersion
 from embedq.broker.staging import stage_publish
 from embedq.spark import run_query
 from tests.spark import direct
-from tests.spark.checkpoints import forget_batch, suggested_start
+from tests.spark.checkpoints import forget_batch, plan, suggested_start
 
 pytestmark = [pytest.mark.spark, pytest.mark.broker(file=True)]
 
 
 def stored(broker):
     return [each.body for each in broker.queue("out").peek(99)]
-
-
-def plan(checkpoint, *ends):
-    """Write a checkpoint whose batches end at these positions. Its name is the query id."""
-    shutil.rmtree(checkpoint, ignore_errors=True)
-    (checkpoint / "offsets").mkdir(parents=True)
-    (checkpoint / "metadata").write_text(json.dumps({"id": checkpoint.name}))
-    for number, end in enumerate(ends):
-        offset = json.dumps({"v": 1, "seq": end, "db": "d", "epoch": 7})
-        (checkpoint / "offsets" / str(number)).write_text(f"v1\n{{}}\n{offset}")
-    return {"checkpointLocation": checkpoint}
 
 
 def publish(broker, batch, *tasks, **options):

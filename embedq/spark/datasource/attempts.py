@@ -4,6 +4,9 @@ Both have the same `sinkId` and `batchId`, and a nondeterministic column gives a
 Spark repeats a batch only after a restart of its query, so the run of the query identifies the
 attempt. Spark gives each run its own session, which is visible to the tasks of a write. `write()`
 adds a second identifier, for the writes that do not run in that session.
+
+A write whose rows differ from the stored ones is skipped only if these identifiers show that it
+is a retry, or if the option `olderBatches` requests it.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
 
 #: The task property that holds the streaming query's id.
 QUERY_ID_PROPERTY: Final = "sql.streaming.queryId"
+#: The task property that holds Spark's number for a stream's batch.
+BATCH_ID_PROPERTY: Final = "streaming.sql.batchId"
 #: Spark disables these settings in the session of a stream.
 _STREAM_SETTINGS: Final = (
     "spark.sql.cbo.enabled",
@@ -54,7 +59,7 @@ def query_options(spark: Any, batch: str) -> dict[str, str]:  # noqa: ANN401
         return {"_run": f"{_PROCESS_TOKEN}-{os.getpid()}"}
     with suppress(Exception):  # these interfaces are internal, and Spark Connect lacks them
         local = spark.sparkContext.getLocalProperty
-        if local("streaming.sql.batchId") == batch:
+        if local(BATCH_ID_PROPERTY) == batch:
             query_id = spark._jvm.java.util.UUID.fromString(local(QUERY_ID_PROPERTY))  # noqa: SLF001
             queries = spark._jsparkSession.sharedState().activeStreamingQueries()  # noqa: SLF001
             query = queries.get(query_id)
@@ -92,5 +97,19 @@ def check_first_write(
             hint="keep this sinkId for the first write of the batch, and give each further write "
             "its own sinkId; if the function repeats a write that has succeeded, persist() its "
             "rows or let Spark retry the batch",
+            argument="sinkId",
+        )
+
+
+def check_retry(queue: str, sink: str, batch: int, origin: Origin, published: Origin) -> None:
+    """Raise InvalidOption if a write has other rows than the published one, and may be new."""
+    has_other_rows = origin.digest and published.digest not in {None, origin.digest}
+    if has_other_rows and not origin.is_retry_of(published):
+        raise InvalidOption(
+            f"queue {queue!r}: expected the rows that sinkId {sink!r} has published as batch "
+            f"{batch}, got other rows from either a retry or a second write; they were not stored",
+            hint="to store them, use a higher batchId, or give each write of a batch and each new "
+            "checkpoint its own sinkId; to discard them as a retry with a nondeterministic "
+            "column, set the write option olderBatches=skip for one run",
             argument="sinkId",
         )

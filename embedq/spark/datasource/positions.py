@@ -121,8 +121,9 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
         offsets: A hash of the query id and of the offsets at which the batch starts and ends.
         end: The end offset, if the only source is an embedq database.
         time: For a replay, when the last matching row received its position, in microseconds.
-        attempt: For a write in `foreachBatch`, each known id of the query's run, with the batch
-            number.
+        attempt: By kind, each known id of the query's run, with the batch number. Releases up to
+            0.10.0 did not write it.
+        spark_batch: Spark's number for the batch, which can differ from the option `batchId`.
     """
 
     digest: int | None = None
@@ -130,11 +131,20 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     offsets: str | None = None
     end: OffsetJson | None = None
     time: int | None = None
-    attempt: tuple[str, ...] = ()
+    attempt: dict[str, str] | None = None
+    spark_batch: str | None = None
 
     def has_attempt_of(self, other: Origin) -> bool:
         """Return whether both writes are known to belong to one attempt of a batch."""
-        return not set(self.attempt).isdisjoint(other.attempt)
+        return not (self.attempt or {}).items().isdisjoint((other.attempt or {}).items())
+
+    def is_retry_of(self, earlier: Origin) -> bool:
+        """Return whether the writes are known to belong to different attempts of one batch."""
+        numbers = {self.spark_batch, earlier.spark_batch} - {None}
+        if not self.attempt or self.has_attempt_of(earlier) or len(numbers) > 1:
+            return False
+        # A run does not outlast an upgrade. Ids of different kinds cannot be compared.
+        return earlier.attempt is None or not self.attempt.keys().isdisjoint(earlier.attempt)
 
     @classmethod
     def planned(cls, checkpoint: str | None, batch: int) -> Origin:

@@ -64,7 +64,13 @@ from embedq.ipc.spark_credentials import refuse_passwords
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
 from embedq.payload import BYTES, CONTENT_TYPES, TEXT
-from embedq.spark.datasource.attempts import QUERY_ID_PROPERTY, check_first_write, run_of_task
+from embedq.spark.datasource.attempts import (
+    BATCH_ID_PROPERTY,
+    QUERY_ID_PROPERTY,
+    check_first_write,
+    check_retry,
+    run_of_task,
+)
 from embedq.spark.datasource.options import READ_OPTIONS, invalid_option
 from embedq.spark.datasource.positions import SEQ_MAX, Origin
 from embedq.spark.datasource.scanner import connect
@@ -383,13 +389,17 @@ def _kinds(column: pa.Array, kind: int) -> list[int]:
 
 @dataclass(frozen=True)
 class TaskResult(WriterCommitMessage):
-    """A task's result. `part` is None if it staged no rows. Only streams set `query` and `run`."""
+    """A task's result. `part` is None if it staged no rows.
+
+    Only the tasks of a stream set `query`, `run` and `spark_batch`.
+    """
 
     sink: str | None
     part: Part | None
     query: str | None = None
     digest: int = 0
     run: str | None = None
+    spark_batch: str | None = None
 
 
 class Sink:
@@ -407,12 +417,13 @@ class Sink:
         context = TaskContext.get()
         query = None if context is None else context.getLocalProperty(QUERY_ID_PROPERTY)
         run = None if context is None else run_of_task(context)
+        spark_batch = None if context is None else context.getLocalProperty(BATCH_ID_PROPERTY)
         sink = options.sink or _query_sink_id(query)
         token = uuid4().hex
         chunks = encode_chunks(iterator, options.body, options.columns)
         first = next(chunks, None)
         if first is None:
-            return TaskResult(sink, None, query, run=run)
+            return TaskResult(sink, None, query, run=run, spark_batch=spark_batch)
         count = number = digest = 0
         with self._connect("task") as admin:
             for number, chunk in enumerate(chain([first], chunks)):
@@ -423,7 +434,7 @@ class Sink:
                     digest += 0 if sink.startswith(SINGLE_USE_PREFIX) else chunk.digest()
                 count += len(chunk.rows)
         part = None if options.direct else Part(token, number + 1, count)
-        return TaskResult(sink, part, query, digest, run)
+        return TaskResult(sink, part, query, digest, run, spark_batch)
 
     def _put(self, admin: Admin, token: str, number: int, data: bytes) -> Published:
         queue = self._options.queue
@@ -455,13 +466,15 @@ class Sink:
             return None
         parts = [result.part for result in written if result.part is not None]
         query = next((result.query for result in written if result.query), None)
-        runs = [options.run, next((result.run for result in written if result.run), None)]
+        session = next((result.run for result in written if result.run), None)
+        runs = {"run": options.run, "session": session}
         origin = msgspec.structs.replace(
             Origin.planned(options.checkpoint, batch)
             if options.checkpoint
             else msgspec.json.decode(options.origin, type=Origin),
             digest=sum(result.digest for result in written) % SEQ_MAX,
-            attempt=tuple(f"{run}/{batch}" for run in runs if run and options.batch is not None),
+            attempt={kind: f"{run}/{batch}" for kind, run in runs.items() if run},
+            spark_batch=next((each.spark_batch for each in written if each.spark_batch), None),
         )
 
         def publish(older: str) -> Published:
@@ -484,7 +497,7 @@ class Sink:
                     return published
                 newest = batch  # a concurrent write came first, or the call was resent
             earlier = Origin.published(admin, options.queue, sink, newest)
-            if batch == newest:
+            if batch == newest and options.batch is not None:
                 check_first_write(admin, options.queue, sink, origin, earlier)
             return self._skip(sink, batch, newest, origin, earlier, publish)
 
@@ -497,16 +510,18 @@ class Sink:
         earlier: Origin,
         publish: Callable[[str], Published],
     ) -> Published:
-        """Discard a batch whose number is not above the newest one. Warn if its rows may differ.
+        """Discard a batch whose number is not above the newest one. Raises InvalidOption.
 
-        Different rows alone are not an error, because a column can be nondeterministic.
+        A retry can have other rows, because a column can be nondeterministic. That causes a
+        warning unless the offsets show that the checkpoint was neither replaced nor restored.
         """
         queue, older, hint = self._options.queue, self._options.older, RESTART_HINT
         problem = f"queue {queue!r}: sink {sink!r} has already published batch {newest}"
         may_differ = origin.digest and (batch, origin.digest) != (newest, earlier.digest)
+        is_stream = self._options.batch is None  # its sink writes once in each attempt
         if origin.offsets and origin.offsets == earlier.offsets:
             older, hint = "skip", "use a distinct sinkId for each write"
-            if origin.attempt or self._options.batch is None:  # it is known to be a retry
+            if is_stream or origin.is_retry_of(earlier):
                 may_differ = False
         elif origin.query and origin.query == earlier.query:
             if earlier.end:
@@ -515,6 +530,8 @@ class Sink:
             if may_differ and (older == "error" or has_new_rows):
                 problem += f", got batch {batch} with other offsets from an older checkpoint"
                 raise InvalidOption(problem, hint=hint, argument="sinkId")
+        if batch == newest and not is_stream and self._options.older == "error":
+            check_retry(queue, sink, batch, origin, earlier)
         try:
             skipped = publish(older)
         except InvalidOption as error:  # the host cannot name the offset to restart from
