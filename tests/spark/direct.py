@@ -23,6 +23,14 @@ def stream_of(options: dict[str, Any], columns: str = "seq") -> Any:
     return create_stream_reader(parsed, schema_of(parsed.feed, columns))
 
 
+def restarted(options: dict[str, Any], offset: Any, columns: str = "seq") -> Any:
+    """Create a stream's reader, and pass it the checkpoint's last offset as Spark does."""
+    reader = stream_of(options, columns)
+    if offset:
+        reader.partitions(offset, offset)
+    return reader
+
+
 def batch_of(options: dict[str, Any], columns: str = "seq") -> Any:
     from embedq.spark.datasource.options import parse_read_options
     from embedq.spark.datasource.reader import BatchReader
@@ -74,7 +82,7 @@ class Query:
 
     def run(self, **overrides):
         """Restart the query with trigger(availableNow=True); return the rows of each batch."""
-        reader = stream_of(self.options | overrides, self.column)
+        reader = restarted(self.options | overrides, self.offset, self.column)
         limited = hasattr(reader, "prepareForTriggerAvailableNow")
         if limited:
             reader.prepareForTriggerAvailableNow()

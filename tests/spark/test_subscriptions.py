@@ -1,4 +1,4 @@
-"""Streams whose queues change between runs. Only the last test needs a JVM."""
+"""Streams whose queues change between runs. Only the last tests need a JVM."""
 
 import json
 import random
@@ -56,6 +56,33 @@ def test_each_row_is_read_once_however_the_queues_change(api, location, include,
             assert set(flat(batches)) == {s for name in names for s in added[name]} - set(read)
             read += flat(batches)
         assert len(read) == len(set(read))
+
+
+@pytest.mark.parametrize("include", ["messages", "history", "dead"])
+def test_first_offset_after_a_restart_keeps_the_position_of_a_removed_queue(api, broker, include):
+    orders, refunds = (broker.queue(name, retain="1d") for name in ("orders", "refunds"))
+    refunds.put(b"x")
+    refunds.get(60).reject("no")
+    query = Query(**orders.spark_options(include=include))
+    assert query.run(subscribe="orders,refunds") == [[1]]
+    position = query.offset["seq"]
+    for _ in range(2):
+        orders.put(b"x")
+        orders.get(60).reject("no")
+        assert len(query.run()) == 1  # before Spark 4.2, availableNow runs only one batch
+        assert query.offset["behind"] == {"refunds": position}
+    assert flat(query.run(subscribe="orders,refunds")) == []
+
+
+@pytest.mark.parametrize("api", [(4, 0)], indirect=True)
+@pytest.mark.parametrize(("start", "rows"), [("earliest", [1]), ("latest", [])])
+def test_first_batch_is_repeated_if_the_driver_dies_before_it_is_planned(api, broker, start, rows):
+    orders = broker.queue("orders")
+    orders.put(b"x")
+    options = orders.spark_options(group="lake", startingOffsets=start)
+    end = direct.stream_of(options).latestOffset()
+    reader = direct.restarted(options, end)
+    assert direct.seqs(reader, reader.partitions(reader.initialOffset(), end)) == rows
 
 
 def test_new_stream_starts_at_the_oldest_message(api, broker):
@@ -136,8 +163,8 @@ def test_group_keeps_the_position_of_a_queue_that_leaves_in_an_unfinished_batch(
     query = Query(**orders.spark_options(group="lake", subscribe="orders,refunds"))
     assert query.run() == [[1, 2]]
     # The driver dies after it has logged this offset, so Spark never commits the previous one.
-    end = direct.stream_of(query.options | {"subscribe": "orders"}).latestOffset()
-    direct.stream_of(query.options).partitions(query.offset, end)
+    end = direct.restarted(query.options | {"subscribe": "orders"}, query.offset).latestOffset()
+    direct.restarted(query.options, end).partitions(query.offset, end)
     query.offset = end
     assert flat(query.run()) == []
 
@@ -185,8 +212,22 @@ def test_group_reveals_a_queue_that_is_added_to_an_offset_without_queues(api, br
     query.offset = start = without_subscription(query.offset)
     query.options["subscribe"] = "orders,refunds"
     if dies:  # after it has created the group
-        direct.stream_of(query.options).partitions(start, start)
+        direct.restarted(query.options, start).partitions(start, start)
     assert flat(query.run()) == [1]
+
+
+def test_added_queue_does_not_release_an_unfinished_batch_without_queues(api, broker):
+    orders, refunds = broker.queue("orders"), broker.queue("refunds")
+    refunds.put(b"x")
+    query, offsets = Query(**orders.spark_options(group="lake")), []
+    for _ in range(2):
+        orders.put(b"x")
+        query.run()
+        offsets.append(without_subscription(query.offset))
+    reader = direct.restarted(query.options | {"subscribe": "orders,refunds"}, offsets[1])
+    assert direct.seqs(reader, reader.partitions(*offsets)) == [3]
+    query.offset = offsets[1]
+    assert flat(query.run(subscribe="orders,refunds")) == [1]
 
 
 def test_offset_without_queues_records_them_in_its_next_batch(api, broker):
@@ -268,3 +309,23 @@ def test_spark_reads_an_added_queue_once_and_repeats_its_batch(spark, broker, tm
     assert run("orders,refunds") == [b"order", b"refund"]
     forget_batch(tmp_path, 1)
     assert run("orders,refunds") == [b"order", b"refund"]
+
+
+def test_spark_continues_a_queue_that_returns_without_a_group(spark, broker, tmp_path):
+    def run(names):
+        options = orders.spark_options(subscribe=names)
+        rows = spark.readStream.format("embedq").options(**options).load().select("body")
+        writer = rows.writeStream.format("embedq").trigger(availableNow=True)
+        checkpoint = str(tmp_path / "checkpoint")
+        run_query(writer.options(**copies.spark_options(), checkpointLocation=checkpoint).start)
+        return sorted(each.body for each in copies.peek(9))
+
+    orders, refunds, copies = (
+        broker.queue(name, retain="1d") for name in ("orders", "refunds", "copies")
+    )
+    refunds.put(b"1")
+    run("orders,refunds")
+    refunds.put(b"2")
+    orders.put(b"3")
+    assert run("orders") == [b"1", b"3"]
+    assert run("orders,refunds") == [b"1", b"2", b"3"]

@@ -3,6 +3,9 @@
 Spark's checkpoint stores only the end offset of a batch. To repeat the first batch after a
 restart, Spark requests the initial offset again. A start at the head, such as `latest`, has moved
 by then, so the first batch of such a query is empty and only records the start.
+
+The first call after a restart is `partitions(last, last)`, where `last` is the last offset in the
+checkpoint. The batch that ends there can be unfinished.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
 
     def _split(self, start: Offset, end: Offset) -> list[InputPartition]:
         with self._open() as scanner:
-            subscription = self._resume(scanner, start)
+            subscription = self._resume(scanner, start, is_finished=start != end)
             if mismatch := subscription.mismatch(end):
                 report_loss(self._options, mismatch)
             # A repeated batch keeps its queues, even if the subscription has changed.
@@ -88,8 +91,11 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
                 self._bound = (subscription.incarnation, bound)
         return min(end, bound)
 
-    def _resume(self, scanner: Scanner, start: Offset) -> Subscription:
-        """Check for data loss since an offset, and create the group in added queues."""
+    def _resume(self, scanner: Scanner, start: Offset, *, is_finished: bool) -> Subscription:
+        """Check for data loss since an offset, and create the group in added queues.
+
+        `is_finished` is whether the batch that ends at the offset is known to have finished.
+        """
         options = self._options
         subscription = Subscription(scanner, options)
         after = subscription.resume(start)
@@ -106,6 +112,8 @@ class _StreamReader(PartitionReader, DataSourceStreamReader):
             )
             self._registered -= removed
         if not start.has_subscription and continued != subscription.names:
+            if not is_finished:
+                return subscription
             # Once the added queues have the group too, only this commit distinguishes them.
             commit_offset(options, start.to_json())
             self._hold(subscription)
@@ -157,14 +165,17 @@ class UnlimitedStreamReader(_StreamReader):
 
     These versions request the latest offset before the initial one and do not pass the query's
     current offset, so a batch cannot be limited. Because of that order, the first batch of a query
-    that starts at the head is always empty, and only the second batch after a restart records the
-    positions of the queues that have left the subscription.
+    that starts at the head is always empty. The positions of the queues that have left the
+    subscription come from the calls of `partitions`, one of which precedes the first offset after
+    a restart.
     """
 
     #: The last end offset.
     _latest: Offset | None = None
     #: The positions of the queues that have left the subscription, from the batches so far.
     _departed: Mapping[str, int] = {}
+    #: Whether the checkpoint has no offset yet.
+    _is_new = True
 
     def initialOffset(self) -> OffsetJson:  # noqa: N802
         """Return the offset at which a new query starts."""
@@ -178,7 +189,7 @@ class UnlimitedStreamReader(_StreamReader):
         with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
             # Otherwise partitions() first checks for a removed group and for added queues.
-            if subscription.registered and (self._options.pattern or self._latest is not None):
+            if subscription.registered and self._registered:
                 self._hold(subscription)
             elif self._options.feed == "history" and self._options.group is None:
                 # Fail before Spark writes an offset to the checkpoint.
@@ -193,16 +204,18 @@ class UnlimitedStreamReader(_StreamReader):
                 self._empty = (subscription.incarnation, last, subscription.head)
                 if last > end:
                     end = max(end, self._apply_bound(subscription, last))
+            if self._is_new and self._options.group is not None:
+                # After Spark has stored this offset, a missing group would count as removed.
+                # The second batch begins at `end`, even if the initial offset has passed it.
+                self._hold_after(subscription, Offset.parse(self.initialOffset()), end)
         self._latest = subscription.offset(end, self._departed)
         return self._latest.to_json()
 
     def _split(self, start: Offset, end: Offset) -> list[InputPartition]:
+        self._is_new = False
         with self._open() as scanner:
             subscription = Subscription(scanner, self._options)
-            if start == self._initial:
-                # The second batch begins at `end`, even if the initial offset has passed it.
-                self._hold_after(subscription, start, end.seq)
-            elif end.seq < start.seq:
+            if start != self._initial and end.seq < start.seq:
                 self._check_not_rewound(subscription.recorded_in(end), start, end)
             if start != self._initial and start.has_subscription:
                 self._commit_leaving(subscription, start, end)
@@ -213,7 +226,7 @@ class UnlimitedStreamReader(_StreamReader):
     def _commit_leaving(self, subscription: Subscription, start: Offset, end: Offset) -> None:
         """Store in the group the positions of the queues that leave the query with this batch.
 
-        The end offset lacks them, and Spark does not commit the start of a batch that it repeats.
+        Later commits omit them, and Spark does not commit the start of a batch that it repeats.
         """
         staying = subscription.recorded_in(end).names
         if subscription.recorded_in(start).names - staying:
@@ -280,7 +293,8 @@ if spark_version() >= (4, 2):
         def latestOffset(self, start: OffsetJson, limit: ReadLimit) -> OffsetJson:  # noqa: N802
             """Return the end of the next batch. Raises MessagesGone."""
             with self._open() as scanner:
-                subscription = self._resume(scanner, offset := Offset.parse(start))
+                offset = Offset.parse(start)
+                subscription = self._resume(scanner, offset, is_finished=True)
                 positions = subscription.positions(offset)
                 after = max([subscription.locate(offset), *positions.values()])
                 end: int | None
