@@ -17,6 +17,7 @@ import pytest
 
 from embedq import Broker, RetryPolicy
 from embedq.spark.consumers import harness
+from embedq.spark.dependencies import spark_version
 from embedq.spark.streams import guard, supervision
 from tests import processes
 from tests.polling import wait_until
@@ -120,42 +121,43 @@ def test_a_bad_message_fails_the_stream_with_its_root_cause(spark, broker, tmp_p
 
 @pytest.mark.parametrize("api_name", ["classic", "connect"])
 def test_streams_end_fail_and_pause(request, api_name, spark, broker, tmp_path, monkeypatch):
-    session = spark
+    session, mode = spark, None
     if api_name == "connect":
         from pyspark.sql.connect.session import SparkSession
 
         session = SparkSession(request.getfixturevalue("connect_url"))
         request.addfinalizer(session.client.close)
+        mode = "shared" if spark_version() < (4, 1) else None  # it cannot clone a session
     monkeypatch.setattr(harness, "_HANDLERS_PER_CORE", 0.5)  # one slot, which a stream must spare
     queries = []
 
     def factory():
         return session
 
-    @broker.stream(spark=factory)
+    @broker.stream(spark=factory, spark_session=mode)
     def endless(session):
         queries.append(rate_query(session, tmp_path / "endless"))
         return queries[-1]
 
     wait_until(lambda: wait_for(broker, "endless").last_batch is not None, TIMEOUT_S)
 
-    @broker.stream(spark=factory)
+    @broker.stream(spark=factory, spark_session=mode)
     def invalid(session):
         return session.range(1).select("cents").collect()
 
-    @broker.stream(spark=factory)
+    @broker.stream(spark=factory, spark_session=mode)
     def once(session):
         rows = session.readStream.format("rate-micro-batch").option("rowsPerBatch", 7).load()
         writer = rows.writeStream.format("noop").option("checkpointLocation", f"{tmp_path}/once")
         return writer.trigger(availableNow=True).start()
 
-    @broker.stream(spark=factory, retry=RetryPolicy(max_attempts=1))
+    @broker.stream(spark=factory, spark_session=mode, retry=RetryPolicy(max_attempts=1))
     def twin(session):
         session.conf.set("spark.sql.streaming.checkpointLocation", f"{tmp_path}/once/../")
         rows = session.readStream.format("rate").load()
         return rows.writeStream.queryName("endless").start(format="noop")
 
-    @broker.stream(spark=factory)
+    @broker.stream(spark=factory, spark_session=mode)
     def no_checkpoint(session):
         return session.readStream.format("rate").load().writeStream.format("noop").start()
 

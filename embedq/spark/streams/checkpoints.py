@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -29,6 +31,10 @@ _WRITER_MODULES: Final = (
 )
 #: The parameters of `start` and `toTable` have `queryName` at the same position.
 _NAME_POSITION: Final = 4
+#: Spark evaluates a projection of `VALUES` on the driver.
+_SERVER_DIRECTORY: Final = (
+    "SELECT reflect('java.lang.System', 'getProperty', 'user.dir') FROM VALUES (1)"
+)
 #: While a stream's function runs: its `claim`, and the queries that it has started.
 _CALL: Final[ContextVar[tuple[Callable[[str], None], list[Any]] | None]] = ContextVar(
     "embedq.spark.stream", default=None
@@ -91,13 +97,26 @@ def _location(writer: Any, arguments: dict[str, Any]) -> str:
                 "no checkpoint location",
                 hint='add .option("checkpointLocation", PATH) with a fixed path',
             )
-        location = f"{root}/{options['queryname']}"
-    if is_connect:  # only the server can resolve the path
-        return posixpath.normpath(str(location))
-    path = session._jvm.org.apache.hadoop.fs.Path(str(location))
+        location = posixpath.join(root, str(options["queryname"]))
+    return (_resolve_connect if is_connect else _resolve_classic)(session, str(location))
+
+
+def _resolve_classic(session: Any, location: str) -> str:
+    path = session._jvm.org.apache.hadoop.fs.Path(location)
     settings = session._jsparkSession.sessionState().newHadoopConf()
     uri = path.getFileSystem(settings).makeQualified(path).toUri()
     return str(os.path.realpath(uri.getPath()) if uri.getScheme() == "file" else uri.toString())
+
+
+def _resolve_connect(session: Any, location: str) -> str:
+    """Resolve a location without Hadoop. Only a server on this machine has its symbolic links."""
+    path = posixpath.normpath(re.sub("^file:(//[^/]*)?", "", location))
+    if re.match(r"[^/]+:", path):  # a URL of another file system
+        return path
+    if not posixpath.isabs(path):
+        with suppress(Exception):  # a server can forbid the function
+            path = posixpath.join(session.sql(_SERVER_DIRECTORY).first()[0], path)
+    return os.path.realpath(path) if posixpath.isabs(path) else path
 
 
 def _connect_options(writer: Any) -> dict[str, Any]:
