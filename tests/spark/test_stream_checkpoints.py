@@ -1,9 +1,12 @@
 """A stream claims the checkpoint that Spark will use, however its function spells it."""
 
 import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 
+from embedq.spark.consumers.scope import Scope, activated
 from embedq.spark.streams.checkpoints import start_query
 
 ROOT = "spark.sql.streaming.checkpointLocation"
@@ -33,7 +36,7 @@ def claim_of(session, start):
     def claim(digest):
         raise ClaimedError(digest)
 
-    with pytest.raises(ClaimedError) as caught:
+    with pytest.raises(ClaimedError) as caught, activated(Scope(session, nullcontext), session):
         start_query(lambda each: start(writer_of(each)), session, claim)
     return str(caught.value)
 
@@ -49,7 +52,12 @@ def test_each_spelling_of_a_checkpoint_has_the_same_claim(spark, session, tmp_pa
     def at(location):
         return lambda writer: writer.option("checkpointLocation", location).start()
 
+    def in_thread(writer):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(at(str(path)), writer).result()
+
     spellings = {
+        "thread": in_thread,
         "relative": at(relative),
         "slash": at(f"{path}/"),
         "slashes": at(f"{folder}//./totals"),

@@ -13,11 +13,11 @@ import posixpath
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import ContextVar
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from embedq.errors import InvalidOption, invalid_value
+from embedq.spark.consumers.scope import Scope, current_scope
 from embedq.spark.consumers.wrapping import wrap
 from embedq.support.imports import imported_module
 
@@ -35,10 +35,9 @@ _NAME_POSITION: Final = 4
 _SERVER_DIRECTORY: Final = (
     "SELECT reflect('java.lang.System', 'getProperty', 'user.dir') FROM VALUES (1)"
 )
-#: While a stream's function runs: its `claim`, and the queries that it has started.
-_CALL: Final[ContextVar[tuple[Callable[[str], None], list[Any]] | None]] = ContextVar(
-    "embedq.spark.stream", default=None
-)
+#: While a stream's function runs: its `claim`, and the queries that it has started. The key is the
+#: scope of the run, which the function's threads share.
+_calls: dict[Scope | None, tuple[Callable[[str], None], list[Any]]] = {}
 
 
 def start_query(
@@ -55,11 +54,12 @@ def start_query(
     for module in filter(None, map(imported_module, _WRITER_MODULES)):
         wrap(module.DataStreamWriter, "start", _start)
         wrap(module.DataStreamWriter, "toTable", _start)
-    token = _CALL.set((claim, []))
+    scope = current_scope()
+    _calls[scope] = (claim, [])
     try:
         query = function(session)
     finally:
-        _CALL.reset(token)
+        del _calls[scope]
     if not hasattr(query, "awaitTermination"):
         hint = "return the result of write_stream() or start(), without waiting for its end"
         raise invalid_value("the result of a stream", query, "a StreamingQuery", hint)
@@ -67,7 +67,7 @@ def start_query(
 
 
 def _start(original: Callable[..., Any], writer: Any, /, *args: Any, **named: Any) -> Any:
-    if (call := _CALL.get()) is None:
+    if not _calls or (call := _calls.get(current_scope())) is None:
         return original(writer, *args, **named)
     claim, queries = call
     if any(each.isActive for each in queries):
