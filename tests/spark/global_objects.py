@@ -1,11 +1,13 @@
 """Isolated runs that use global Spark objects. As a program, this tests a Spark Connect URL."""
 
+import gc
 import sys
 import threading
 from functools import cache
 from pathlib import Path
 
 from embedq import Broker
+from embedq.spark import session
 from tests.spark.handlers import MODE, ONCE, WAIT_S, ZONE, declare, in_new_thread
 
 
@@ -51,6 +53,59 @@ def check_settings(broker, spark, folder):
     assert spark.conf.get(ZONE) != "Asia/Tokyo"
 
 
+def check_helpers(broker, spark, folder):
+    """The `conf`, `catalog`, readers and writers of a global session belong to the run."""
+    conf, catalog, udf, sql, streams = (
+        spark.conf,
+        spark.catalog,
+        spark.udf,
+        spark.sql,
+        spark.streams,
+    )
+    target = str(folder / "shops")
+    (landing := folder / "times").mkdir()
+    (landing / "1.csv").write_text("at\n1970-01-01 09:00:00\n")
+    reader = spark.read.option("header", True).schema("at timestamp")
+    stream = spark.readStream.text(str(landing)).writeStream.format("noop")
+    spark.sql("SELECT 1 AS id, 1 AS day").write.partitionBy("day").parquet(target)
+    writer = spark.sql("SELECT 2 AS id, 2 AS day").write.partitionBy("day").mode("overwrite")
+
+    def load(own):
+        conf.set(ZONE, "Asia/Tokyo")
+        own.conf.set(MODE, "dynamic")
+        own.range(1).createTempView("staged")
+        udf.register("one", lambda: 1, "long")
+        writer.format("parquet").save(target)
+        stream.start()
+        return [
+            [own.conf.get(ZONE), conf.get(MODE), len(own.streams.active), len(streams.active)],
+            [catalog.tableExists("staged"), sql("TABLE staged").columns],
+            reader.option("sep", ";").csv(str(landing)).selectExpr("bigint(at)").first()[0],
+        ]
+
+    run = declare(broker, lambda: spark, None)
+    for _ in range(2):
+        assert run(load) == [["Asia/Tokyo", "dynamic", 1, 1], [True, ["id"]], 0]
+    assert sorted(row.id for row in spark.read.parquet(target).collect()) == [1, 2]
+    assert conf.get(ZONE) != "Asia/Tokyo"
+    assert [catalog.functionExists("one"), streams.active] == [False, []]
+
+
+def check_cached_session(broker, spark, _folder):
+    """A helper that first runs in a call keeps the session of that run."""
+    get_spark = cache(session)
+
+    def stage(own):
+        get_spark().range(1).createTempView("staged")
+        get_spark().conf.set("spark.shop", "north")
+        return [get_spark().sql("TABLE staged").columns, own.conf.get("spark.shop")]
+
+    run = declare(broker, lambda: spark, None)
+    assert run(stage) == run(stage) == [["id"], "north"]
+    get_spark.cache_clear()
+    assert run(lambda own: gc.collect() >= 0 and own.range(1).count()) == 1
+
+
 if __name__ == "__main__":
     from pyspark.sql import SparkSession
 
@@ -58,5 +113,6 @@ if __name__ == "__main__":
     if hasattr(type(client), "cloneSession"):
         with Broker("q.db", durability="normal") as started:
             check_views(started, client)
-            check_settings(started, client, Path.cwd())
+            for check in (check_settings, check_helpers, check_cached_session):
+                check(started, client, Path.cwd())
     client.stop()

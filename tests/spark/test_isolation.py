@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from embedq import Broker, InvalidOption, JobFailed, SparkFailed, gather
+from embedq import Broker, InvalidOption, SparkFailed, gather
 from embedq.spark import read_stream, run_query, session, write_stream
 from embedq.testing import Sandbox
 from tests.spark.handlers import (
@@ -216,19 +216,6 @@ def test_cost_of_a_shared_call_does_not_grow_with_the_functions(spark, broker, m
     for number in range(20):
         spark.udf.register(f"f{number}", lambda: 1, "long")
     assert 0 < round_trips() < before + 20
-
-
-def test_isolated_run_refuses_the_session_of_another_run(broker, caplog):
-    sessions = []
-
-    def use_first(own):
-        sessions.append(own)
-        return sessions[0].sql("SELECT 1 AS n").columns
-
-    run = declare(broker, session, "isolated")
-    assert (run(use_first), caplog.messages) == (["n"], [])
-    with pytest.raises(JobFailed, match="session of another isolated run"):
-        run(use_first)
 
 
 def test_setting_of_a_call_does_not_reach_the_next_by_default(broker, spark):

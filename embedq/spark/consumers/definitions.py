@@ -1,29 +1,28 @@
-"""Read, copy and restore the temporary views and registered functions of a session."""
+"""Read, copy and restore the temporary views, functions and data sources of a session."""
 
 # ruff: noqa: ANN401, SLF001
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
+from embedq.spark.consumers.journal import ANY_VIEW, VIEW, Entry, Key, journal_of
+from embedq.spark.consumers.sql_text import quote_name
 from embedq.spark.sessions import is_connect
 
-#: A kind, which is `VIEW` or the name of a function registry, and a name.
-Key = tuple[str, str]
-VIEW: Final = "view"
 _REGISTRIES: Final = ("functionRegistry", "tableFunctionRegistry")
+_DATA_SOURCES: Final = "dataSourceManager"
 
 
 @dataclass(frozen=True)
 class Definition:
-    """A view or function. Its methods take any session of the same context."""
+    """A view, function or data source. Its methods take any session of the same context."""
 
-    #: Differs after a replacement. With Spark Connect, it is always 0.
+    #: Differs after a replacement.
     identity: int
     create: Callable[[Any], object] = field(compare=False)
     #: With classic Spark, other sessions keep the cached data of a view.
@@ -40,18 +39,27 @@ def identity(session: Any, value: object) -> int:
     return int(session._jvm.System.identityHashCode(value))
 
 
+def private_field(owner: Any, name: str) -> Any:
+    """Return a private field of an object in the JVM."""
+    member = owner.getClass().getDeclaredField(name)
+    member.setAccessible(True)
+    return member.get(owner)
+
+
 def read_definitions(session: Any) -> dict[Key, Definition]:
-    """Return the views and functions. Spark Connect reveals only the names of the views."""
+    """Return the views and functions. With Connect, only recorded functions are known."""
     if is_connect(session):
-        database = session.conf.get("spark.sql.globalTempDatabase")  # it needs no metastore
-        rows = session.sql(f"SHOW VIEWS IN spark_catalog.`{database}`").collect()
-        return {(VIEW, r.viewName): _connect_view(r.viewName) for r in rows if not r.namespace}
+        return _read_connect(session)
     found: dict[Key, Definition] = {}
     for name in filter(None, _catalog(session).getTempViewNames().mkString("\0").split("\0")):
         if (view := _view(session, name)) is not None:
             found[VIEW, name] = view
     for kind in _REGISTRIES:
         found |= _read_functions(session, kind)
+    if hasattr(type(session), "dataSource"):  # Spark 3.5 has no Python data sources
+        manager = _registry(session, _DATA_SOURCES)
+        for name, source in private_field(manager, "runtimeDataSourceBuilders").items():
+            found[_DATA_SOURCES, name] = _data_source(session, name, source)
     return found
 
 
@@ -76,36 +84,51 @@ def _registry(session: Any, kind: str) -> Any:
     return getattr(session._jsparkSession.sessionState(), kind)()
 
 
-def _connect_view(name: str) -> Definition:
-    return Definition(0, lambda _target: None, lambda target: target.catalog.dropTempView(name))
+def _read_connect(session: Any) -> dict[Key, Definition]:
+    journal = journal_of(session)
+    earlier = journal.copy()
+    database = session.conf.get("spark.sql.globalTempDatabase")  # it needs no metastore
+    rows = session.sql(f"SHOW VIEWS IN spark_catalog.`{database}`").collect()
+    names = [row.viewName for row in rows if not row.namespace]
+    found = {(VIEW, name): _connect_view(session, name, earlier.view(name)) for name in names}
+    existing = {ANY_VIEW, *((VIEW, name.lower()) for name in names)}
+    for key, entry in earlier.entries.items():
+        if key[0] != VIEW:
+            found[key] = _connect_function(key, entry)
+        elif key not in existing:
+            journal.discard(key, entry)
+    return found
 
 
-def connect_checksums(session: Any, views: Definitions) -> dict[Key, int]:
-    """With Spark Connect, return a number for each view that changes with its query or data."""
-    checksums = {}
-    if is_connect(session):
-        for kind, name in views:
-            with suppress(Exception):  # the view is invalid, which its readers report
-                rows = session.table(_quoted(name))
-                files = sorted(rows.inputFiles())
-                checksums[kind, name] = hash((rows.semanticHash(), *rows.columns, *files))
-    return checksums
+def _connect_function(key: Key, entry: Entry) -> Definition:
+    def create(target: Any) -> None:
+        if entry.repeat is not None:
+            entry.repeat(target)
+        journal_of(target).entries[key] = entry
+
+    # It is never dropped, because it can have replaced a function that was not recorded.
+    return Definition(entry.serial, create, lambda _target: None)
 
 
-def _quoted(name: str) -> str:
-    return "`" + name.replace("`", "``") + "`"
+def _connect_view(source: Any, name: str, entry: Entry) -> Definition:
+    def create(target: Any) -> None:
+        if entry.has_plan and journal_of(source).view(name) is entry:
+            _copy_plan(source, target, quote_name((name,)))
+        elif entry.repeat is not None:
+            entry.repeat(target)
+        else:  # a shared call has replaced it
+            return
+        journal_of(target).entries[VIEW, name.lower()] = entry
+
+    return Definition(entry.serial, create, lambda target: target.catalog.dropTempView(name))
 
 
-def copy_connect_view(source: Any, target: Any, name: str) -> None:
+def _copy_plan(source: Any, target: Any, view: str) -> None:
     """Copy a view between two Connect sessions, which have only global views in common."""
-    from pyspark.errors import AnalysisException  # noqa: PLC0415
-
     database, transfer = source.conf.get("spark.sql.globalTempDatabase"), f"embedq_{uuid4().hex}"
     try:
-        source.table(_quoted(name)).createGlobalTempView(transfer)
-        target.table(f"`{database}`.{transfer}").createOrReplaceTempView(_quoted(name))
-    except AnalysisException:  # a table that the view reads has been dropped
-        target.catalog.dropTempView(name)
+        source.table(view).createGlobalTempView(transfer)
+        target.table(f"`{database}`.{transfer}").createOrReplaceTempView(view)
     finally:
         source.catalog.dropGlobalTempView(transfer)
 
@@ -135,6 +158,22 @@ def _function(snapshot: Any, kind: str, name: str, identity: int) -> Definition:
     )
 
 
+def _data_source(session: Any, name: str, source: Any) -> Definition:
+    return Definition(
+        identity(session, source),
+        lambda target: _registry(target, _DATA_SOURCES).registerDataSource(name, source),
+        lambda _target: None,  # Spark cannot remove one
+    )
+
+
+def view_plans(session: Any, definitions: Definitions) -> list[Any]:
+    """Return the stored plans of a classic session's views. A view in SQL has none."""
+    catalog = _catalog(session)
+    views = [catalog.getRawTempView(name) for kind, name in definitions if kind == VIEW]
+    plans = [each.get().plan() for each in views if each.nonEmpty()]
+    return [each.get() for each in plans if each.nonEmpty()]
+
+
 def changed_keys(before: Definitions, after: Definitions) -> list[Key]:
     """Return the keys of the definitions that were added, replaced or dropped."""
     return [key for key in {*before, *after} if before.get(key) != after.get(key)]
@@ -146,6 +185,31 @@ def redefine(session: Any, current: Definition | None, wanted: Definition | None
         wanted.create(session)
     elif current is not None:
         current.drop(session)
+
+
+def redefine_all(
+    session: Any, current: Definitions, wanted: Mapping[Key, Definition | None]
+) -> None:
+    """Apply several changes in their order, and drop what cannot be created.
+
+    With Connect, a statement fails until the views that it reads exist, and for good if they have
+    been dropped.
+    """
+    from pyspark.errors import AnalysisException  # noqa: PLC0415
+
+    pending = sorted(wanted, key=lambda key: _identity_of(wanted[key]) or 0)
+    while pending:
+        failed = []
+        for key in pending:
+            try:
+                redefine(session, current.get(key), wanted[key])
+            except AnalysisException:
+                failed.append(key)
+        if failed == pending:
+            for key in failed:
+                redefine(session, current.get(key), None)
+            return
+        pending = failed
 
 
 class HandlerChanges:
@@ -167,13 +231,18 @@ class HandlerChanges:
         """Treat the current definition as the original."""
         self._changes.pop(key, None)
 
+    def originals(self, current: Definitions) -> Definitions:
+        """Return the definitions that a session would have without the recorded changes."""
+        found = {key: self._original(key, current.get(key)) for key in {*current, *self._changes}}
+        return {key: each for key, each in found.items() if each is not None}
+
     def undo(self, session: Any, running_since: Definitions | None) -> None:
         """Restore the originals in a copy, also for the calls that are still running."""
-        current = read_definitions(session) if self._changes or running_since is not None else {}
-        before = current if running_since is None else running_since
-        for key in {*self._changes, *changed_keys(before, current)}:
-            if (original := self._original(key, before.get(key))) != current.get(key):
-                redefine(session, current.get(key), original)
+        if self._changes or running_since is not None:
+            current = read_definitions(session)
+            wanted = self.originals(current if running_since is None else running_since)
+            keys = changed_keys(current, wanted)
+            redefine_all(session, current, {key: wanted.get(key) for key in keys})
 
     def _original(self, key: Key, current: Definition | None) -> Definition | None:
         """Return the original, unless the application has changed the definition since."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.spark import sessions
@@ -92,6 +92,25 @@ class FactoryCall(Scope):
     def overwrites_dynamically(self) -> bool:
         """Whether the factory has selected dynamic partition overwrite."""
         return self._record.overwrites_dynamically
+
+    @property
+    def fixed_settings(self) -> set[str]:
+        """After `finish`, the settings that later changes of the application do not affect."""
+        return self._record.fixed
+
+    @contextmanager
+    def pausing_applications(self) -> Iterator[None]:
+        """Keep the settings that the factory names from counting as the application's changes."""
+
+        def resume(shared: SharedSession) -> None:
+            record = self._record
+            shared.application.resume({*record.options, *record.assigned, *record.settings})
+
+        with ExitStack() as stack:
+            for shared in {each.root for each in _shared}:
+                shared.application.pause()
+                stack.callback(resume, shared)
+            yield
 
     @contextmanager
     def assigning(self, conf: RuntimeConfig, key: str, /) -> Iterator[None]:
@@ -209,6 +228,7 @@ class FactoryCall(Scope):
                 replaced = {key: self._before[shared.session].get(key) for key in named}
             state.write_settings(shared.session, named)
         shared.add_factory(self._record, inherited.settings, replaced)
+        self._record.find_fixed(shared.application.settings(), named, earlier)
         inherited.warn(self._factory, handler, shared.session)
         return shared
 

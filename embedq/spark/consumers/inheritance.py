@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from typing import TYPE_CHECKING
@@ -45,6 +45,8 @@ class FactoryRecord:
     settings: state.Settings = field(default_factory=dict)
     #: The values that they would have without any factory.
     originals: state.Settings = field(default_factory=dict)
+    #: Those of them that differ from the application's, which therefore cannot change them.
+    fixed: set[str] = field(default_factory=set)
 
     @property
     def options(self) -> set[str]:
@@ -74,6 +76,16 @@ class FactoryRecord:
                 self.assigned.setdefault(key, set()).update(values - {None})
         for key in self.assigned.keys() | (replaced.keys() - self.options):
             self.assigned.setdefault(key, set()).add(settings[key])
+
+    def find_fixed(
+        self, application: state.Settings, named: Collection[str], earlier: Sequence[FactoryRecord]
+    ) -> None:
+        """Compare the settings with the application's, unless an earlier call has had them."""
+        for key, value in self.settings.items():
+            sources = [x for x in earlier if x.factory == self.factory or key not in named]
+            same = [x for x in sources if (key, value) in x.settings.items()]
+            if key in same[0].fixed if same else value != application.get(key):
+                self.fixed.add(key)
 
 
 @dataclass

@@ -254,9 +254,9 @@ class ConnectJob(Job):
     def label(self) -> Iterator[None]:
         """Tag the operations that this thread starts."""
         with ExitStack() as stack:
-            for session in self.sessions:
-                session.addTag(self.labels.tag)
-                stack.callback(session.removeTag, self.labels.tag)
+            for client in {each.client for each in self.sessions}:  # in a run, they are the same
+                client.add_tag(self.labels.tag)
+                stack.callback(client.remove_tag, self.labels.tag)
             yield
 
     @contextmanager

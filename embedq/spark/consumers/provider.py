@@ -14,7 +14,7 @@ from embedq.spark.consumers import state
 from embedq.spark.consumers.factories import FactoryCall, forget_file_listings
 from embedq.spark.consumers.inheritance import Factory
 from embedq.spark.consumers.scope import entered
-from embedq.spark.consumers.sharing import SharedSession
+from embedq.spark.consumers.sharing import SharedSession, Template
 from embedq.spark.sessions import SESSION_LOCK, is_alive
 
 if TYPE_CHECKING:
@@ -83,6 +83,22 @@ class SessionProvider:
         providers = _declared_providers()
         factories = [each.factory for each in providers]
         call = FactoryCall(self.factory, factories, is_isolated=self._is_isolated)
+        with call.pausing_applications():
+            shared = self._call_factory(call, providers, handler)
+        if not self._is_isolated:
+            return shared
+        if not state.can_copy(shared.session):
+            raise SparkFailed(
+                f"cannot give each run of {handler} its own session: with Spark Connect, that "
+                "requires PySpark 4.1 or later",
+                hint='upgrade PySpark and the server, or pass spark_session="shared" to let the '
+                "calls share their views and settings",
+            )
+        return Template(shared, call.fixed_settings)
+
+    def _call_factory(
+        self, call: FactoryCall, providers: list[SessionProvider], handler: str
+    ) -> SharedSession:
         stale_objects.take_error()  # checking a lost session also raises it
         try:
             with entered(call):
@@ -103,16 +119,7 @@ class SessionProvider:
         shared = call.finish(session, handler, was_dynamic=any(x.was_dynamic for x in peers))
         for each in peers:
             each.was_dynamic = call.overwrites_dynamically
-        if not self._is_isolated:
-            return shared
-        if not state.can_copy(session):
-            raise SparkFailed(
-                f"cannot give each run of {handler} its own session: with Spark Connect, that "
-                "requires PySpark 4.1 or later",
-                hint='upgrade PySpark and the server, or pass spark_session="shared" to let the '
-                "calls share their views and settings",
-            )
-        return SharedSession(state.template(shared.session), shared, is_isolated=True)
+        return shared
 
     def _reject_stopped_session(self) -> NoReturn:
         self._stopped_sessions += 1
@@ -127,9 +134,7 @@ class SessionProvider:
         """Yield the session for one call of a handler."""
         source.follow_application()
         stack = ExitStack()
-        session = stack.enter_context(
-            state.isolated(source.session) if self._is_isolated else source.use()
-        )
+        session = stack.enter_context(source.use())
         try:
             yield session
         finally:

@@ -30,9 +30,14 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
-from embedq.errors import UsageError
-from embedq.spark.consumers import global_objects, state
-from embedq.spark.consumers.commands import Command, classify_connect, classify_jvm, classify_sql
+from embedq.spark.consumers import global_objects, rebinding, recording, state
+from embedq.spark.consumers.commands import (
+    Command,
+    Effect,
+    classify_connect,
+    classify_jvm,
+    classify_sql,
+)
 from embedq.spark.consumers.fence import WriteFence
 from embedq.spark.consumers.wrapping import wrap
 from embedq.spark.sessions import is_alive, is_connect
@@ -44,10 +49,6 @@ if TYPE_CHECKING:
 
 #: The local property through which an `InheritableThread` finds the scope of its parent.
 _PROPERTY: Final = "embedq.scope"
-_USE_OWN_SESSION: Final = (
-    "use the `spark` argument or call getOrCreate() each time, instead of keeping a session in a "
-    "global variable or a cache"
-)
 _CURRENT: Final[ContextVar[Scope | None]] = ContextVar("embedq.spark.scope", default=None)
 _inheritable: dict[str, Scope] = {}
 #: The fences of the calls that have not ended, by the key of their scope.
@@ -228,7 +229,6 @@ def _wrap_entry_points() -> None:
     wrap(SparkSession, "getActiveSession", _get_active_session, is_class_method=True)
     wrap(conf.RuntimeConfig, "set", _set)
     wrap(SparkSession, "sql", _sql)
-    wrap(SparkSession, "table", _query)
     if hasattr(pyspark, "SparkContext"):  # a Connect-only installation has none
         from py4j.java_gateway import GatewayClient
 
@@ -243,8 +243,8 @@ def _wrap_entry_points() -> None:
         wrap(connect.SparkSession.Builder, "getOrCreate", _get_or_create)
         wrap(connect.SparkSession, "stop", _stop)
         wrap(connect.SparkSession, "sql", _sql)
-        wrap(connect.SparkSession, "table", _query)
         wrap(connect.SparkConnectClient, "execute_command", _execute_command)
+        wrap(connect.SparkConnectClient, "_execute", _execute)
         wrap(connect.SparkConnectClient, "to_table", _to_table)
         wrap(connect.RuntimeConf, "set", _set)
         wrap(connect.DataFrame, "persist", state.record_persist)
@@ -308,7 +308,11 @@ def _send_checked(
         return send()
     _thread.is_checked = True
     try:
-        return fence.run(command, send, session)
+        result = fence.run(command, send, session)
+        is_change = command.effect not in {Effect.NONE, Effect.PREPARE, Effect.USE}
+        if is_change and (run := _find_redirection(lambda each: bool(each.rebinder.tables))):
+            rebinding.refresh(run.rebinder.tables.copy())
+        return result
     finally:
         _thread.is_checked = False
 
@@ -327,7 +331,15 @@ def _execute_command(
     original: Callable[..., Any], client: Any, /, command: Any, *args: Any, **named: Any
 ) -> Any:
     send = functools.partial(original, client, command, *args, **named)
-    return _send_checked(send, lambda: classify_connect(client, command, "command_type"))
+    result = _send_checked(send, lambda: classify_connect(client, command, "command_type"))
+    recording.record(client, command)
+    return result
+
+
+def _execute(original: Callable[..., None], client: Any, request: Any) -> None:
+    """Record the registration of a function, which does not use `execute_command`."""
+    original(client, request)
+    recording.record_registration(client, request.plan.command)
 
 
 def _to_table(
@@ -383,7 +395,7 @@ def _get_active_session(original: Callable[..., Any], cls: Any) -> Any:
 
 def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
     statement = args[0] if args else named.get("sqlQuery")
-    send = functools.partial(_query, original, session, *args, **named)
+    send = functools.partial(original, session, *args, **named)
     if not isinstance(statement, str):
         return send()
     classify = functools.partial(classify_sql, statement, *args[1:2], **named)
@@ -391,16 +403,6 @@ def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any
         with scope.executing(session, statement):
             return _send_checked(send, classify, session)
     return _send_checked(send, classify, session)
-
-
-def _query(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any) -> Any:
-    """Refuse to read the views of another isolated run, whose session a cache can have kept."""
-    scope = _python_scope()
-    is_isolated = scope is not None and scope.copy in state.RUNS
-    if scope is not None and is_isolated and session is not scope.copy and session in state.RUNS:
-        text = f"{scope.handler} has used the session of another isolated run"
-        raise UsageError(f"{text}, which has that run's views", hint=_USE_OWN_SESSION)
-    return original(session, *args, **named)
 
 
 def _to_dataframe(rdd: Any, schema: Any = None, sampleRatio: Any = None) -> Any:  # noqa: N803
@@ -429,4 +431,5 @@ def _stop(original: Callable[..., None], stopped: object) -> None:
     if (scope := current_scope()) is not None and (session := scope.session) is not None:
         is_own = stopped is (session if is_connect(session) else session.sparkContext)
         scope.has_stopped |= is_own and is_alive(session)
-    original(stopped)
+    with outside_calls():  # a global session must not stop the client of the run
+        original(stopped)

@@ -3,37 +3,33 @@
 from __future__ import annotations
 
 import logging
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from embedq.app.settings import TEST_DIRECTORY
-from embedq.spark.consumers import state
+from embedq.spark.consumers import rebinding, state
+from embedq.spark.consumers.application import Application
 from embedq.spark.consumers.definitions import (
     Definition,
     Definitions,
     HandlerChanges,
-    Key,
     changed_keys,
-    connect_checksums,
-    copy_connect_view,
     read_definitions,
     redefine,
+    redefine_all,
+    view_plans,
 )
 from embedq.spark.consumers.inheritance import FactoryRecord
-from embedq.spark.sessions import SESSION_LOCK, default_session, is_alive, is_connect
+from embedq.spark.consumers.journal import Key
+from embedq.spark.sessions import SESSION_LOCK, is_alive, is_connect
 from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 _log = logging.getLogger("embedq.spark")
-
-#: The sandbox, and the definitions of the application's session if they are known.
-_ApplicationState = tuple[str | None, Definitions | None]
 
 
 @dataclass
@@ -42,7 +38,6 @@ class _Period:
 
     settings: state.Settings
     definitions: dict[Key, Definition] | None
-    checksums: dict[Key, int] = field(default_factory=dict)
     calls: int = 0
 
 
@@ -63,6 +58,9 @@ class SharedSession:
         self._parent = parent
         #: The session that is not a copy.
         self.root: SharedSession = self if parent is None else parent.root
+        self.application: Application = (
+            Application(session) if parent is None else parent.application
+        )
         origin = None if parent is None or is_isolated else parent.origin or parent
         #: The session with which a shared copy has common definitions.
         self.origin: SharedSession | None = origin
@@ -82,19 +80,13 @@ class SharedSession:
         self._factory_definitions: set[tuple[Key, Definition]] = set()
         #: The definitions that an isolated copy has from its parent.
         self._copied = self.definitions() if is_isolated else None
-        self._followed: _ApplicationState = (os.environ.get(TEST_DIRECTORY), None)
-        self._checksums = self._sandbox_checksums(self._copied or {})
-        #: The Connect views that shared calls have left in sandboxes.
-        self._handler_checksums: dict[Key, int] = {}
+        #: The definitions of the application that an isolated copy has received.
+        self._followed: Definitions | None = None
 
     @property
     def ancestors(self) -> list[SparkSession]:
         """The sessions from which this one was copied. The application can refer to them."""
         return [] if self._parent is None else [self._parent.session, *self._parent.ancestors]
-
-    def _sandbox_checksums(self, views: Definitions) -> dict[Key, int]:
-        """Return the checksums of Connect views, which only `follow_application` needs."""
-        return connect_checksums(self.session, views) if TEST_DIRECTORY in os.environ else {}
 
     def add_factory(
         self, record: FactoryRecord, inherited: state.Settings, replaced: state.Settings
@@ -110,54 +102,46 @@ class SharedSession:
         self.factories.append(record)
 
     def follow_application(self) -> None:
-        """Give an isolated copy the definitions that code outside the calls has changed.
-
-        Connect does not reveal such a change cheaply, so its copies follow only in a new sandbox.
-        """
-        if self._parent is not None and self._application_state() != self._followed:
-            with SESSION_LOCK:  # the definitions of a running factory are not yet known as its own
-                self._follow(self._application_state())
-
-    def _application_state(self) -> _ApplicationState:
-        """Return a value that changes with the sandbox and the definitions of the application."""
-        is_watched = self._copied is not None and not is_connect(self.session)
-        return os.environ.get(TEST_DIRECTORY), self.root.definitions() if is_watched else None
-
-    def _follow(self, latest: _ApplicationState) -> None:
-        if self._parent is None or latest == self._followed:
+        """Give an isolated copy the definitions that code outside the calls has changed."""
+        if self._copied is None or not self.application.is_available(self.root.originals.copy()):
             return
-        self._parent._follow(latest)  # noqa: SLF001
+        if self.root.own_definitions() != self._followed:
+            with SESSION_LOCK:  # the definitions of a running factory are not yet known as its own
+                self._follow(self.root.own_definitions())
+
+    def _follow(self, latest: Definitions | None) -> None:
+        if (parent := self._parent) is None or latest == self._followed:
+            return
+        parent._follow(latest)  # noqa: SLF001
         with self._lock:
             self._exchange_definitions()
             if self._copied is not None:
-                self._copied = self._update_definitions(self._parent, self._copied)
+                now = latest if parent is self.root else parent.own_definitions()
+                if now is None:
+                    return
+                self._update_definitions(self._copied, now, parent._factory_definitions)  # noqa: SLF001
+                self._copied = now
             self._followed = latest
 
-    def _update_definitions(self, parent: SharedSession, before: Definitions) -> Definitions:
-        """Repeat the parent's changes, except those of factories, and return its definitions."""
-        if is_alive(parent.session):
-            source = parent.blank_copy(is_isolated=True)
-        elif (successor := default_session()) is not None and is_alive(successor):
-            source = state.copy(successor)  # a Connect copy outlives the session of one test
-        else:
-            return before
-        try:
-            now, own = read_definitions(source), read_definitions(self.session)
-            checksums = connect_checksums(source, now)
-            known = self._checksums.items() | parent._handler_checksums.items()
-            replaced = {key for key, _ in checksums.items() - known}
-            from_own_factory = {key for key, _ in self._factory_definitions}
-            for key in {*changed_keys(before, now), *replaced} - from_own_factory:
-                if (key, now.get(key) or before[key]) in parent._factory_definitions:
-                    continue
-                if is_connect(source) and key in now:
-                    copy_connect_view(source, self.session, key[1])
-                else:
-                    redefine(self.session, own.get(key), now.get(key))
-            self._checksums = checksums
-            return now
-        finally:
-            state.close(source)
+    def _update_definitions(
+        self, before: Definitions, now: Definitions, ignored: Collection[tuple[Key, Definition]]
+    ) -> None:
+        """Repeat the parent's changes, except those of factories. Never drop what one has made."""
+        changes = {key: now.get(key) for key in changed_keys(before, now)}
+        own = read_definitions(self.session) if changes else {}
+        for key, wanted in list(changes.items()):
+            is_kept = wanted is None and (key, own.get(key)) in self._factory_definitions
+            if is_kept or (key, wanted or before[key]) in ignored:
+                del changes[key]
+        redefine_all(self.session, own, changes)
+
+    def own_definitions(self) -> Definitions | None:
+        """Return the definitions without the changes of shared calls, if they are known."""
+        if self is self.root and self.application.session is not self.session:
+            return read_definitions(self.application.session)
+        with self._lock:
+            now = self.definitions() if self._period is None else self._period.definitions
+            return None if now is None else self._handler_changes.originals(now)
 
     def blank_copy(self, *, is_isolated: bool) -> SparkSession:
         """Return a copy without the settings of factories and handlers.
@@ -174,6 +158,8 @@ class SharedSession:
                 running_since = None if self._period is None else self._period.definitions
                 self._handler_changes.undo(session, running_since)
             originals = changes | self.originals
+            if is_isolated:
+                originals |= self.application.changes
             keys = [key for key in originals if is_isolated or state.is_modifiable(session, key)]
             state.write_settings(session, {key: originals[key] for key in keys})
         return session
@@ -234,7 +220,10 @@ class SharedSession:
         self._has_had_calls = True
         with self._lock:
             self._exchange_definitions()
-            period = self._period = self._period or self._new_period()
+            if (period := self._period) is None:
+                period = self._period = self._new_period()
+                if self is self.root:
+                    self.application.pause()
             period.calls += 1
         try:
             yield session
@@ -251,8 +240,7 @@ class SharedSession:
         settings = state.read_settings(session)
         try:
             if self._can_inspect:
-                definitions = read_definitions(session)
-                return _Period(settings, definitions, self._sandbox_checksums(definitions))
+                return _Period(settings, read_definitions(session))
         except Exception as error:  # as on a server that is not Apache Spark
             if not is_alive(session):
                 raise
@@ -276,13 +264,59 @@ class SharedSession:
             self._common = found
 
     def _record_changes(self, period: _Period) -> None:
-        changes = state.changed_settings(period.settings, state.read_settings(self.session))
+        changes: dict[str, str | None] = {}
+        try:
+            changes = state.changed_settings(period.settings, state.read_settings(self.session))
+        finally:
+            if self is self.root:
+                self.application.resume(changes)
         self.originals = changes | self.originals
         if (before := period.definitions) is not None:
-            after = read_definitions(self.session)
-            self._handler_changes.record(before, after)
-            checksums = self._sandbox_checksums(after)
-            self._handler_checksums.update(checksums.items() - period.checksums.items())
+            self._handler_changes.record(before, read_definitions(self.session))
+
+
+class Template(SharedSession):
+    """The session from which the runs of one isolated handler are copied."""
+
+    def __init__(self, parent: SharedSession, fixed: Collection[str]) -> None:
+        """Copy the session of a factory. The application cannot change the `fixed` settings."""
+        super().__init__(state.template(parent.session), parent, is_isolated=True)
+        self._fixed = fixed
+        self._applied: state.Settings = {}
+        self._set_definitions(self._copied or {})
+
+    @property
+    def ancestors(self) -> list[SparkSession]:
+        """The sessions that this one follows. The last one is not a copy."""
+        found, current = super().ancestors, self.application.session
+        return found if current in found else [current, *found]
+
+    @contextmanager
+    def use(self) -> Iterator[SparkSession]:
+        """Yield a copy for one run, with the settings that the application has changed."""
+        with ExitStack() as stack:
+            with self._lock:
+                changes = self.application.observe()
+                pending = changes.items() - self._applied.items()
+                state.write_settings(
+                    self.session, {k: v for k, v in pending if k not in self._fixed}
+                )
+                self._applied = changes
+                session = stack.enter_context(state.isolated(self.session, self._defined))
+            rebinding.refresh(self.tables)
+            yield session
+
+    def _update_definitions(
+        self, before: Definitions, now: Definitions, ignored: Collection[tuple[Key, Definition]]
+    ) -> None:
+        super()._update_definitions(before, now, ignored)
+        self._set_definitions(read_definitions(self.session))
+
+    def _set_definitions(self, definitions: Definitions) -> None:
+        self._defined = definitions
+        plans = [] if is_connect(self.session) else view_plans(self.session, definitions)
+        #: The `table_relations` of the views.
+        self.tables = [each for plan in plans for each in rebinding.table_relations(plan)]
 
 
 @cache  # warns once

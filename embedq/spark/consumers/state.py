@@ -18,7 +18,8 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakSet
 
 from embedq.spark import settings
-from embedq.spark.consumers.definitions import read_definitions
+from embedq.spark.consumers.definitions import Definitions, private_field, read_definitions
+from embedq.spark.consumers.journal import JOURNALS, journal_of
 from embedq.spark.sessions import copy_session, is_connect
 
 if TYPE_CHECKING:
@@ -110,14 +111,8 @@ def effective_setting(session: SparkSession, key: str) -> str | None:
     return session.conf.get(key) if session.conf.isModifiable(key) else session.conf.get(key, None)
 
 
-def _private_field(owner: Any, name: str) -> Any:
-    field = owner.getClass().getDeclaredField(name)
-    field.setAccessible(True)
-    return field.get(owner)
-
-
 def _cache_entries(session: Any) -> list[Any]:
-    entries = _private_field(session._jsparkSession.sharedState().cacheManager(), "cachedData")
+    entries = private_field(session._jsparkSession.sharedState().cacheManager(), "cachedData")
     return [entries.apply(index) for index in range(entries.size())]
 
 
@@ -167,7 +162,9 @@ def copy(session: Any) -> SparkSession:
     if not is_connect(session):
         copied = copy_session(session)
     elif can_copy(session):
+        journal = journal_of(session).copy()
         copied = session.cloneSession()
+        JOURNALS[copied.client] = journal
     else:
         copied = type(session)(deepcopy(session.client._builder))
         write_settings(copied, read_settings(session))
@@ -222,8 +219,11 @@ def _disconnect() -> None:
 
 
 @contextmanager
-def isolated(source: SparkSession) -> Iterator[SparkSession]:
-    """Yield a copy for one run. Afterwards, stop its streaming queries and release its cache."""
+def isolated(source: SparkSession, defined: Definitions) -> Iterator[SparkSession]:
+    """Yield a copy for one run. Afterwards, stop its streaming queries and release its cache.
+
+    `defined` has the definitions of `source`.
+    """
     session, run = copy(source), uuid4().hex
     session.conf.set(_RUN, run)
     RUNS.add(session)
@@ -233,7 +233,7 @@ def isolated(source: SparkSession) -> Iterator[SparkSession]:
         yield session
     finally:
         if is_connect(session):
-            _release_connect(session, source)
+            _release_connect(session, defined)
         else:
             _release_classic(session, run)
 
@@ -246,17 +246,18 @@ def _release_classic(session: Any, run: str) -> None:
         if _run_of(entry) == run:
             java.sharedState().cacheManager().uncacheQuery(java, entry.plan(), False, False)
     # Spark never removes this listener, which it adds for each session.
-    java.sparkContext().removeSparkListener(_private_field(java.streams(), "listenerBus"))
+    java.sparkContext().removeSparkListener(private_field(java.streams(), "listenerBus"))
 
 
-def _release_connect(session: Any, source: SparkSession) -> None:
+def _release_connect(session: Any, inherited: Definitions) -> None:
     frames = _persisted.pop(session)
     if session.is_stopped:
         return
     try:
         for frame in filter(_is_cached, frames):
             frame.unpersist()
-        for _, name in read_definitions(session).keys() - read_definitions(source).keys():
-            session.catalog.dropTempView(name)  # this releases the data of `CACHE TABLE`
+        for key, definition in read_definitions(session).items():
+            if key not in inherited:
+                definition.drop(session)  # this releases the data of `CACHE TABLE`
     finally:
         close(session)

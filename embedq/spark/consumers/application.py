@@ -1,0 +1,74 @@
+"""The settings that code outside factories and calls has changed in the application's session."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from embedq.spark.consumers import state
+from embedq.spark.sessions import default_session, is_alive, is_connect
+from embedq.support.locks import new_rlock
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+
+class Application:
+    """Watches a session that is not a copy.
+
+    A change belongs to the application unless it happens between `pause` and `resume`.
+    """
+
+    def __init__(self, session: SparkSession) -> None:
+        self.session = session
+        #: The latest value that the application has given to each setting. It is never mutated.
+        self.changes: state.Settings = {}
+        self._known: state.Settings = state.read_settings(session)
+        self._pauses = 0
+        self._lock = new_rlock()
+
+    def settings(self) -> state.Settings:
+        """Return the settings of the session, with the values that the application chose."""
+        return {**state.read_settings(self.session), **self.changes}
+
+    def is_available(self, configured: Iterable[str]) -> bool:
+        """Return whether there is a running session, and replace one that has ended.
+
+        A Connect copy outlives its original, as if each test has its own session. The successor
+        lacks the settings that factories and handlers have `configured`, which is no change.
+        """
+        if not is_connect(self.session) or is_alive(self.session):
+            return True
+        successor = default_session()
+        if successor is None or successor in state.COPIES or not is_alive(successor):
+            return False
+        with self._lock:
+            self.session = successor
+            self._ignore(configured)
+        return True
+
+    def observe(self) -> state.Settings:
+        """Update and return `changes`."""
+        with self._lock:
+            if not self._pauses and is_alive(self.session):
+                now = state.read_settings(self.session)
+                self.changes = {**self.changes, **state.changed_settings(now, self._known)}
+                self._known = now
+            return self.changes
+
+    def pause(self) -> None:
+        """Stop observing, because a factory or a shared call can change the session."""
+        with self._lock:
+            self.observe()
+            self._pauses += 1
+
+    def resume(self, changed: Iterable[str]) -> None:
+        """End a pause, during which other code than the application has `changed` settings."""
+        with self._lock:
+            self._pauses -= 1
+            self._ignore(changed)
+
+    def _ignore(self, keys: Iterable[str]) -> None:
+        if (ignored := set(keys)) and is_alive(self.session):
+            now = state.read_settings(self.session)
+            self._known = {**self._known, **{key: now.get(key) for key in ignored}}
