@@ -6,7 +6,9 @@ import threading
 from functools import cache
 from pathlib import Path
 
-from embedq import Broker
+import pytest
+
+from embedq import Broker, JobFailed
 from embedq.spark import session
 from tests.spark.handlers import MODE, ONCE, WAIT_S, ZONE, declare, in_new_thread
 
@@ -106,6 +108,29 @@ def check_cached_session(broker, spark, _folder):
     assert run(lambda own: gc.collect() >= 0 and own.range(1).count()) == 1
 
 
+def check_view_of_a_table(broker, spark, folder):
+    """A view that has the plan of a DataFrame reads what runs have written to its table."""
+
+    def append(own):
+        own.range(2, numPartitions=1).write.insertInto("stock")
+        return own.table("items").count()
+
+    spark.sql(f"CREATE TABLE stock (id long) USING parquet LOCATION '{folder / 'stock'}'")
+    try:
+        spark.table("stock").createTempView("items")
+        run = declare(broker, lambda: spark, None)
+        assert [run(append), run(append), spark.table("items").count()] == [2, 4, 4]
+    finally:
+        spark.sql("DROP TABLE stock")
+
+
+def check_connect_checkpoint(broker, spark):
+    """The server cannot copy a checkpoint to a run, so the error names the remedy."""
+    rows = spark.range(1).localCheckpoint()
+    with pytest.raises(JobFailed, match="Create the object in the handler"):
+        declare(broker, lambda: spark, None)(lambda _: rows.count())
+
+
 if __name__ == "__main__":
     from pyspark.sql import SparkSession
 
@@ -113,6 +138,12 @@ if __name__ == "__main__":
     if hasattr(type(client), "cloneSession"):
         with Broker("q.db", durability="normal") as started:
             check_views(started, client)
-            for check in (check_settings, check_helpers, check_cached_session):
+            for check in (
+                check_settings,
+                check_helpers,
+                check_cached_session,
+                check_view_of_a_table,
+            ):
                 check(started, client, Path.cwd())
+            check_connect_checkpoint(started, client)
     client.stop()

@@ -18,6 +18,10 @@ _SHUTDOWN_MESSAGES: Final = (
 #: py4j adds this to its message if the JVM has responded with an error of the gateway.
 _RESPONSE_MARKER: Final = ". Trace:\n"
 _MAX_CHAIN_LENGTH: Final = 10
+#: How a Connect server reports an object that is not in the session of a request.
+_MISSING_OBJECT: Final = re.compile(
+    r"No DataFrame with id|CONNECT_ML\.CACHE_INVALID|(?i:not.found.*cached.local.relation)"
+)
 
 #: The classes of SQLSTATE that describe the statement or its values, and no outside system.
 _FINAL_SQLSTATE_CLASSES: Final = ("07", "0A", "21", "22", "23", "2B", "3F", "42", "46", "54")
@@ -111,6 +115,12 @@ def _is_invalid_request(error: PySparkException) -> bool:
     if causes is None or condition == _METASTORE_CONDITION:
         return False
     return _INVALID_VALUE_CAUSES.issuperset(causes)
+
+
+def is_from_other_session(error: BaseException) -> bool:
+    """Return whether a Connect server has not found an object that another session can have."""
+    is_remote = type(error).__module__ == "pyspark.errors.exceptions.connect"
+    return is_remote and _MISSING_OBJECT.search(str(error)) is not None
 
 
 def _condition(error: BaseException) -> str:

@@ -8,7 +8,7 @@ write that is unsafe to cancel runs without the call's tag, and writes to one fo
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
@@ -40,12 +40,19 @@ _QUERY_PROPERTY: Final = "sql.streaming.queryId"
 class WriteFence:
     """Checks the commands of one call, whose Spark work is `job`.
 
-    `stop_reason` returns None unless the call was stopped.
+    `stop_reason` returns None unless the call was stopped. `on_written` receives the tables of
+    each write that has ended.
     """
 
-    def __init__(self, job: Job, backend: Backend, stop_reason: Callable[[], str | None]) -> None:
+    def __init__(
+        self,
+        job: Job,
+        backend: Backend,
+        stop_reason: Callable[[], str | None],
+        on_written: Callable[[Sequence[Name]], None] | None,
+    ) -> None:
         self._job, self._session, self._backend = job, job.session, backend
-        self._stop_reason = stop_reason
+        self._stop_reason, self._on_written = stop_reason, on_written
         #: The tables that the call has created or renamed. The names are qualified only when
         #: necessary, because that takes further requests.
         self._own_tables: set[Name] = set()
@@ -128,6 +135,8 @@ class WriteFence:
         if must_finish and not was_stopped:
             stack.enter_context(self._job.writes.add(is_stream=is_stream))
         check()  # either this sees a stop, or the stop sees the write
+        if self._on_written is not None:
+            stack.callback(self._on_written, write.tables)
         if emptied and not was_stopped and self._job.cancelled is not None:
             self._job.on_delay()  # it begins after the stop
         if write.mode is Mode.DELETE:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from embedq.spark.consumers.listings import Listing
 from embedq.spark.consumers.rebinding import Rebinder
 from embedq.spark.consumers.wrapping import wrap
 from embedq.spark.sessions import is_connect
@@ -40,9 +41,11 @@ def _parts(session: Any) -> list[Any]:
 class Redirection:
     """The session of an isolated run, which replaces its ancestors and those of other runs."""
 
-    def __init__(self, session: Any, ancestors: Sequence[Any], tables: Sequence[Any]) -> None:
-        """`tables` has the `table_relations` of the session's views."""
-        self.rebinder = Rebinder(session, tables)
+    def __init__(
+        self, session: Any, ancestors: Sequence[Any], listings: Sequence[Listing]
+    ) -> None:
+        """`listings` has those of the session's views."""
+        self.rebinder = Rebinder(session, listings)
         self.session, self._root, self._own = session, ancestors[-1], _parts(session)
         self._inherited = [part for each in ancestors for part in _parts(each)]
         #: For each DataFrame, reader and writer, its own object in the JVM and that of this run.

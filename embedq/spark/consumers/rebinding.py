@@ -4,11 +4,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from embedq.spark.consumers import listings
 from embedq.spark.consumers.definitions import private_field
+from embedq.spark.consumers.sql_text import Name
 from embedq.support.locks import new_rlock
 
 #: Each new Dataset adds its id to a set in its plan, which is not thread-safe.
@@ -16,33 +18,23 @@ _PLAN_LOCK: Final = new_rlock()
 _STATIC: Final = 0x8  # java.lang.reflect.Modifier.STATIC
 
 
-def table_relations(plan: Any) -> list[Any]:
-    """Return the parts of a plan that keep the list of a table's files."""
-    leaves = plan.collectLeaves()
-    found = [leaves.apply(index) for index in range(leaves.size())]
-    return [x for x in found if x.nodeName() == "LogicalRelation" and x.catalogTable().nonEmpty()]
-
-
-def refresh(relations: Iterable[Any]) -> None:
-    """List the files of tables again. Spark does that only after a write in the same session."""
-    for relation in relations:
-        with suppress(Exception):  # a query that reads the table reports the error
-            relation.refresh()
-
-
 class Rebinder:
     """Makes the copies for the session of one run."""
 
-    def __init__(self, session: Any, tables: Iterable[Any]) -> None:
+    def __init__(self, session: Any, inherited: Iterable[listings.Listing]) -> None:
         self._session = session
-        #: The `table_relations` that the run has received from other sessions.
-        self.tables = list(tables)
+        #: The listings of the views and DataFrames that the run has from other sessions.
+        self._listings = list(inherited)
+
+    def refresh(self, tables: Sequence[Name]) -> None:
+        """Let those views and DataFrames see what the run has written to some tables."""
+        listings.refresh(self._session, listings.of_tables(self._listings, tables))
 
     def dataset(self, original: Any) -> Any:
         """Return a Dataset that has the same plan, and reads the current files of its tables."""
         java, plan = self._session._jsparkSession, original.logicalPlan()
-        refresh(tables := table_relations(plan))
-        self.tables += tables
+        listings.refresh(self._session, found := listings.in_plan(plan))
+        self._listings += found
         if "CollectMetrics" in plan.treeString():  # otherwise `Observation.get` waits forever
             with suppress(Exception):  # Spark 3.5 has no manager
                 pending = _observations(original.sparkSession())

@@ -30,14 +30,8 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
-from embedq.spark.consumers import global_objects, rebinding, recording, state
-from embedq.spark.consumers.commands import (
-    Command,
-    Effect,
-    classify_connect,
-    classify_jvm,
-    classify_sql,
-)
+from embedq.spark.consumers import global_objects, recording, state
+from embedq.spark.consumers.commands import Command, classify_connect, classify_jvm, classify_sql
 from embedq.spark.consumers.fence import WriteFence
 from embedq.spark.consumers.wrapping import wrap
 from embedq.spark.sessions import is_alive, is_connect
@@ -308,11 +302,7 @@ def _send_checked(
         return send()
     _thread.is_checked = True
     try:
-        result = fence.run(command, send, session)
-        is_change = command.effect not in {Effect.NONE, Effect.PREPARE, Effect.USE}
-        if is_change and (run := _find_redirection(lambda each: bool(each.rebinder.tables))):
-            rebinding.refresh(run.rebinder.tables.copy())
-        return result
+        return fence.run(command, send, session)
     finally:
         _thread.is_checked = False
 

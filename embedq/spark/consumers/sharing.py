@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from embedq.spark.consumers import rebinding, state
+from embedq.spark.consumers import listings, state
 from embedq.spark.consumers.application import Application
 from embedq.spark.consumers.definitions import (
     Definition,
@@ -19,7 +19,6 @@ from embedq.spark.consumers.definitions import (
     read_definitions,
     redefine,
     redefine_all,
-    view_plans,
 )
 from embedq.spark.consumers.inheritance import FactoryRecord
 from embedq.spark.consumers.journal import Key
@@ -283,6 +282,7 @@ class Template(SharedSession):
         super().__init__(state.template(parent.session), parent, is_isolated=True)
         self._fixed = fixed
         self._applied: state.Settings = {}
+        self._database = state.read_database(self.session)
         self._set_definitions(self._copied or {})
 
     @property
@@ -296,15 +296,19 @@ class Template(SharedSession):
         """Yield a copy for one run, with the settings that the application has changed."""
         with ExitStack() as stack:
             with self._lock:
-                changes = self.application.observe()
-                pending = changes.items() - self._applied.items()
-                state.write_settings(
-                    self.session, {k: v for k, v in pending if k not in self._fixed}
-                )
-                self._applied = changes
-                session = stack.enter_context(state.isolated(self.session, self._defined))
-            rebinding.refresh(self.tables)
+                self._follow_settings()
+                run = state.isolated(self.session, self._defined, self._database)
+                session = stack.enter_context(run)
+            if not is_connect(session):  # there it would also discard cached data
+                listings.refresh(session, self.listings)
             yield session
+
+    def _follow_settings(self) -> None:
+        changes = self.application.observe()
+        if pending := changes.items() - self._applied.items():
+            values = {key: value for key, value in pending if key not in self._fixed}
+            state.write_settings(self.session, values)
+            self._applied, self._database = changes, state.read_database(self.session)
 
     def _update_definitions(
         self, before: Definitions, now: Definitions, ignored: Collection[tuple[Key, Definition]]
@@ -314,9 +318,7 @@ class Template(SharedSession):
 
     def _set_definitions(self, definitions: Definitions) -> None:
         self._defined = definitions
-        plans = [] if is_connect(self.session) else view_plans(self.session, definitions)
-        #: The `table_relations` of the views.
-        self.tables = [each for plan in plans for each in rebinding.table_relations(plan)]
+        self.listings = listings.in_views(self.session, definitions)
 
 
 @cache  # warns once

@@ -30,8 +30,6 @@ Settings = Mapping[str, str | None]
 
 #: The sessions that `copy` has returned.
 COPIES: Final[WeakSet[SparkSession]] = WeakSet()
-#: Those of them that `isolated` has yielded.
-RUNS: Final[WeakSet[SparkSession]] = WeakSet()
 #: The builder options that handlers have applied to each session.
 HANDLER_OPTIONS: Final[WeakKeyDictionary[SparkSession, dict[str, str]]] = WeakKeyDictionary()
 #: The catalog and database that `USE` has selected. This module treats them as a setting.
@@ -67,13 +65,14 @@ def named_setting(statement: str) -> str | None:
 def read_settings(session: Any) -> dict[str, str]:
     """Return the settings that have been set."""
     if is_connect(session):
-        return comparable(session.conf.getAll) | _read_database(session)
+        return comparable(session.conf.getAll) | read_database(session)
     pairs = session._jsparkSession.conf().getAll().mkString("\0").split("\0")  # one round trip
     values = {key: value for key, _, value in (p.partition(" -> ") for p in pairs)}
-    return comparable(values) | _read_database(session)
+    return comparable(values) | read_database(session)
 
 
-def _read_database(session: SparkSession) -> dict[str, str]:
+def read_database(session: SparkSession) -> dict[str, str]:
+    """Return only the setting `DATABASE`."""
     with suppress(Exception):  # the catalog cannot be loaded, which the handler's queries report
         catalog = session.catalog.currentCatalog().replace("`", "``")
         return {DATABASE: f"`{catalog}`.{session.catalog.currentDatabase()}".removesuffix(".")}
@@ -107,7 +106,7 @@ def is_modifiable(session: SparkSession, key: str) -> bool:
 def effective_setting(session: SparkSession, key: str) -> str | None:
     """Return the value or default of a setting, or None if it has neither."""
     if key == DATABASE:
-        return _read_database(session).get(key)
+        return read_database(session).get(key)
     return session.conf.get(key) if session.conf.isModifiable(key) else session.conf.get(key, None)
 
 
@@ -157,8 +156,11 @@ def can_copy(session: SparkSession) -> bool:
     return not is_connect(session) or hasattr(type(session), "cloneSession")
 
 
-def copy(session: Any) -> SparkSession:
-    """Return a session with a copy of the settings, views and registered functions."""
+def copy(session: Any, database: Settings | None = None) -> SparkSession:
+    """Return a session with a copy of the settings, views and registered functions.
+
+    `database` is the result of `read_database`, if it is known.
+    """
     if not is_connect(session):
         copied = copy_session(session)
     elif can_copy(session):
@@ -170,7 +172,7 @@ def copy(session: Any) -> SparkSession:
         write_settings(copied, read_settings(session))
     if is_connect(copied) and hasattr(copied.client, "_on_exit"):
         atexit.unregister(copied.client._on_exit)  # it would keep each client in memory
-    write_settings(copied, _read_database(session))  # a clone lacks the selected catalog
+    write_settings(copied, database or read_database(session))  # a clone lacks the catalog
     COPIES.add(copied)
     return copied
 
@@ -219,14 +221,15 @@ def _disconnect() -> None:
 
 
 @contextmanager
-def isolated(source: SparkSession, defined: Definitions) -> Iterator[SparkSession]:
+def isolated(
+    source: SparkSession, defined: Definitions, database: Settings
+) -> Iterator[SparkSession]:
     """Yield a copy for one run. Afterwards, stop its streaming queries and release its cache.
 
-    `defined` has the definitions of `source`.
+    `defined` and `database` describe `source`.
     """
-    session, run = copy(source), uuid4().hex
+    session, run = copy(source, database), uuid4().hex
     session.conf.set(_RUN, run)
-    RUNS.add(session)
     if is_connect(session):
         _persisted[session] = []
     try:
