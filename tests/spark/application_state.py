@@ -110,6 +110,15 @@ def check_settings_of_factories(broker, spark, _folder):
         assert [first(setting(MODE)), dynamic(setting(MODE))] == [mode, "dynamic"]
 
 
+def check_cached_copy(broker, _spark, _folder):
+    get_spark = cache(partial(session, **{ZONE: "Poland"}))
+    run = declare(broker, get_spark, None)
+    assert run(setting(ZONE)) == "Poland"
+    get_spark().conf.set(ZONE, "Iran")
+    get_spark().range(2).createTempView("rates")
+    assert [run(setting(ZONE)), run(count("rates"))] == ["Iran", 2]
+
+
 def check_database(broker, spark, folder):
     run = declare(broker, session, None)
     assert run(value("current_database()")) == "default"

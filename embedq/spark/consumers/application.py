@@ -1,4 +1,4 @@
-"""The settings that code outside factories and calls has changed in the application's session."""
+"""The settings that code outside factories and calls has changed in a session."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Application:
-    """Watches a session that is not a copy.
+    """Watches the settings of one session.
 
     A change belongs to the application unless it happens between `pause` and `resume`.
     """
@@ -67,6 +67,12 @@ class Application:
         with self._lock:
             self._pauses -= 1
             self._ignore(changed)
+
+    def restart(self) -> None:
+        """Treat all changes since the last observation as those of other code."""
+        with self._lock:
+            if is_alive(self.session):
+                self._known = state.read_settings(self.session)
 
     def _ignore(self, keys: Iterable[str]) -> None:
         if (ignored := set(keys)) and is_alive(self.session):

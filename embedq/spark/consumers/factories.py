@@ -106,11 +106,15 @@ class FactoryCall(Scope):
             record = self._record
             shared.application.resume({*record.options, *record.assigned, *record.settings})
 
+        existing = list(_shared)
         with ExitStack() as stack:
-            for shared in {each.root for each in _shared}:
+            for shared in existing:
                 shared.application.pause()
                 stack.callback(resume, shared)
             yield
+            for shared in _shared:
+                if shared not in existing:
+                    shared.application.restart()
 
     @contextmanager
     def assigning(self, conf: RuntimeConfig, key: str, /) -> Iterator[None]:
@@ -228,7 +232,7 @@ class FactoryCall(Scope):
                 replaced = {key: self._before[shared.session].get(key) for key in named}
             state.write_settings(shared.session, named)
         shared.add_factory(self._record, inherited.settings, replaced)
-        self._record.find_fixed(shared.application.settings(), named, earlier)
+        self._record.find_fixed(shared.root.application.settings(), named, earlier)
         inherited.warn(self._factory, handler, shared.session)
         return shared
 

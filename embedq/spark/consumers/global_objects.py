@@ -160,14 +160,17 @@ _ATTRIBUTES: Final = {
 }
 
 
-def install(lookup: Lookup) -> None:
-    """Wrap the classes that have been imported."""
+def install(lookup: Lookup, on_use: Callable[[Any], None]) -> None:
+    """Wrap the classes that have been imported. `on_use` receives each session that is used."""
 
     def get_member(original: Callable[..., Any], session: Any, name: str) -> Any:
+        if name != "_client" and name not in _SESSION_MEMBERS:
+            return original(session, name)
+        on_use(session)
         run = None
         if name == "_client":  # the finalizer of another run's session closes its client
             run = lookup(lambda each: each.inherits(session))
-        elif name in _SESSION_MEMBERS and not (name in _METHODS and name in vars(session)):
+        elif not (name in _METHODS and name in vars(session)):
             run = lookup(lambda each: each.replaces(session))
         return original(session, name) if run is None else getattr(run.session, name)
 

@@ -13,7 +13,7 @@ from embedq.spark import sessions, settings, stale_objects
 from embedq.spark.consumers import state
 from embedq.spark.consumers.factories import FactoryCall, forget_file_listings
 from embedq.spark.consumers.inheritance import Factory
-from embedq.spark.consumers.scope import entered
+from embedq.spark.consumers.scope import entered, wrap_global_objects
 from embedq.spark.consumers.sharing import SharedSession, Template
 from embedq.spark.sessions import SESSION_LOCK, is_alive
 
@@ -83,6 +83,8 @@ class SessionProvider:
         providers = _declared_providers()
         factories = [each.factory for each in providers]
         call = FactoryCall(self.factory, factories, is_isolated=self._is_isolated)
+        if self._is_isolated:
+            wrap_global_objects()
         with call.pausing_applications():
             shared = self._call_factory(call, providers, handler)
         if not self._is_isolated:

@@ -195,7 +195,7 @@ def activated(scope: Scope, session: SparkSession) -> Iterator[None]:
         if hasattr(cls, "run"):  # otherwise a test has replaced the class
             wrap(cls, "start", _start_thread)
     if scope.redirection is not None:
-        global_objects.install(_find_redirection)
+        wrap_global_objects()
     if is_connect(session):
         thread = type(session)._active_session  # type: ignore[attr-defined]
         before, thread.session = getattr(thread, "session", None), session
@@ -243,6 +243,16 @@ def _wrap_entry_points() -> None:
         wrap(connect.RuntimeConf, "set", _set)
         wrap(connect.DataFrame, "persist", state.record_persist)
         wrap(Catalog, "cacheTable", state.record_cache_table)
+
+
+def wrap_global_objects() -> None:
+    """Let isolated runs redirect global objects, and find the copies that the application uses."""
+
+    def note_use(session: SparkSession) -> None:
+        if _python_scope() is None:
+            state.USED_OUTSIDE.add(session)
+
+    global_objects.install(_find_redirection, note_use)
 
 
 def wrap_catalogs() -> None:

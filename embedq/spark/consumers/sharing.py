@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("embedq.spark")
 
+#: The result of `own_definitions` for some sessions.
+_Snapshot = dict["SharedSession", Definitions | None]
+
 
 @dataclass
 class _Period:
@@ -57,9 +60,7 @@ class SharedSession:
         self._parent = parent
         #: The session that is not a copy.
         self.root: SharedSession = self if parent is None else parent.root
-        self.application: Application = (
-            Application(session) if parent is None else parent.application
-        )
+        self.application = Application(session)
         origin = None if parent is None or is_isolated else parent.origin or parent
         #: The session with which a shared copy has common definitions.
         self.origin: SharedSession | None = origin
@@ -79,13 +80,24 @@ class SharedSession:
         self._factory_definitions: set[tuple[Key, Definition]] = set()
         #: The definitions that an isolated copy has from its parent.
         self._copied = self.definitions() if is_isolated else None
-        #: The definitions of the application that an isolated copy has received.
-        self._followed: Definitions | None = None
+        #: The definitions of the `_watched` sessions that an isolated copy has received.
+        self._followed: _Snapshot = {}
 
     @property
     def ancestors(self) -> list[SparkSession]:
         """The sessions from which this one was copied. The application can refer to them."""
         return [] if self._parent is None else [self._parent.session, *self._parent.ancestors]
+
+    @property
+    def _watched(self) -> list[SharedSession]:
+        """The root, and the copies between it and this session that the application has used.
+
+        A factory that caches its session also returns such a copy to the application.
+        """
+        if (parent := self._parent) is None:
+            return []
+        is_used = parent is self.root or parent.session in state.USED_OUTSIDE
+        return [*parent._watched, parent] if is_used else parent._watched  # noqa: SLF001
 
     def add_factory(
         self, record: FactoryRecord, inherited: state.Settings, replaced: state.Settings
@@ -102,20 +114,24 @@ class SharedSession:
 
     def follow_application(self) -> None:
         """Give an isolated copy the definitions that code outside the calls has changed."""
-        if self._copied is None or not self.application.is_available(self.root.originals.copy()):
+        root = self.root
+        if self._copied is None or not root.application.is_available(root.originals.copy()):
             return
-        if self.root.own_definitions() != self._followed:
+        if self._snapshot() != self._followed:
             with SESSION_LOCK:  # the definitions of a running factory are not yet known as its own
-                self._follow(self.root.own_definitions())
+                self._follow(self._snapshot())
 
-    def _follow(self, latest: Definitions | None) -> None:
+    def _snapshot(self) -> _Snapshot:
+        return {each: each.own_definitions() for each in self._watched}
+
+    def _follow(self, latest: _Snapshot) -> None:
         if (parent := self._parent) is None or latest == self._followed:
             return
         parent._follow(latest)  # noqa: SLF001
         with self._lock:
             self._exchange_definitions()
             if self._copied is not None:
-                now = latest if parent is self.root else parent.own_definitions()
+                now = latest[parent] if parent is self.root else parent.own_definitions()
                 if now is None:
                     return
                 self._update_definitions(self._copied, now, parent._factory_definitions)  # noqa: SLF001
@@ -136,7 +152,7 @@ class SharedSession:
 
     def own_definitions(self) -> Definitions | None:
         """Return the definitions without the changes of shared calls, if they are known."""
-        if self is self.root and self.application.session is not self.session:
+        if self.application.session is not self.session:
             return read_definitions(self.application.session)
         with self._lock:
             now = self.definitions() if self._period is None else self._period.definitions
@@ -158,7 +174,7 @@ class SharedSession:
                 self._handler_changes.undo(session, running_since)
             originals = changes | self.originals
             if is_isolated:
-                originals |= self.application.changes
+                originals |= self.root.application.changes
             keys = [key for key in originals if is_isolated or state.is_modifiable(session, key)]
             state.write_settings(session, {key: originals[key] for key in keys})
         return session
@@ -220,9 +236,9 @@ class SharedSession:
         with self._lock:
             self._exchange_definitions()
             if (period := self._period) is None:
-                period = self._period = self._new_period()
-                if self is self.root:
-                    self.application.pause()
+                period = self._new_period()
+                self.application.pause()
+                self._period = period
             period.calls += 1
         try:
             yield session
@@ -267,8 +283,7 @@ class SharedSession:
         try:
             changes = state.changed_settings(period.settings, state.read_settings(self.session))
         finally:
-            if self is self.root:
-                self.application.resume(changes)
+            self.application.resume(changes)
         self.originals = changes | self.originals
         if (before := period.definitions) is not None:
             self._handler_changes.record(before, read_definitions(self.session))
@@ -278,17 +293,17 @@ class Template(SharedSession):
     """The session from which the runs of one isolated handler are copied."""
 
     def __init__(self, parent: SharedSession, fixed: Collection[str]) -> None:
-        """Copy the session of a factory. The application cannot change the `fixed` settings."""
+        """Copy the session of a factory. The `fixed` settings do not follow the root."""
         super().__init__(state.template(parent.session), parent, is_isolated=True)
         self._fixed = fixed
-        self._applied: state.Settings = {}
+        self._applied: dict[SharedSession, state.Settings] = {}
         self._database = state.read_database(self.session)
         self._set_definitions(self._copied or {})
 
     @property
     def ancestors(self) -> list[SparkSession]:
         """The sessions that this one follows. The last one is not a copy."""
-        found, current = super().ancestors, self.application.session
+        found, current = super().ancestors, self.root.application.session
         return found if current in found else [current, *found]
 
     @contextmanager
@@ -304,11 +319,12 @@ class Template(SharedSession):
             yield session
 
     def _follow_settings(self) -> None:
-        changes = self.application.observe()
-        if pending := changes.items() - self._applied.items():
-            values = {key: value for key, value in pending if key not in self._fixed}
-            state.write_settings(self.session, values)
-            self._applied, self._database = changes, state.read_database(self.session)
+        for each in self._watched:
+            changes, fixed = each.application.observe(), self._fixed if each is self.root else ()
+            if pending := changes.items() - self._applied.get(each, {}).items():
+                values = {key: value for key, value in pending if key not in fixed}
+                state.write_settings(self.session, values)
+                self._applied[each], self._database = changes, state.read_database(self.session)
 
     def _update_definitions(
         self, before: Definitions, now: Definitions, ignored: Collection[tuple[Key, Definition]]

@@ -30,6 +30,8 @@ Settings = Mapping[str, str | None]
 
 #: The sessions that `copy` has returned.
 COPIES: Final[WeakSet[SparkSession]] = WeakSet()
+#: The sessions that code outside factories and calls has used, since the first isolated factory.
+USED_OUTSIDE: Final[WeakSet[SparkSession]] = WeakSet()
 #: The builder options that handlers have applied to each session.
 HANDLER_OPTIONS: Final[WeakKeyDictionary[SparkSession, dict[str, str]]] = WeakKeyDictionary()
 #: The catalog and database that `USE` has selected. This module treats them as a setting.
