@@ -18,7 +18,8 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakSet
 
 from embedq.spark import settings
-from embedq.spark.consumers.definitions import read_definitions
+from embedq.spark.consumers.definitions import Definitions, private_field, read_definitions
+from embedq.spark.consumers.journal import JOURNALS, journal_of
 from embedq.spark.sessions import copy_session, is_connect
 
 if TYPE_CHECKING:
@@ -29,8 +30,8 @@ Settings = Mapping[str, str | None]
 
 #: The sessions that `copy` has returned.
 COPIES: Final[WeakSet[SparkSession]] = WeakSet()
-#: Those of them that `isolated` has yielded.
-RUNS: Final[WeakSet[SparkSession]] = WeakSet()
+#: The sessions that code outside factories and calls has used, since the first isolated factory.
+USED_OUTSIDE: Final[WeakSet[SparkSession]] = WeakSet()
 #: The builder options that handlers have applied to each session.
 HANDLER_OPTIONS: Final[WeakKeyDictionary[SparkSession, dict[str, str]]] = WeakKeyDictionary()
 #: The catalog and database that `USE` has selected. This module treats them as a setting.
@@ -66,13 +67,14 @@ def named_setting(statement: str) -> str | None:
 def read_settings(session: Any) -> dict[str, str]:
     """Return the settings that have been set."""
     if is_connect(session):
-        return comparable(session.conf.getAll) | _read_database(session)
+        return comparable(session.conf.getAll) | read_database(session)
     pairs = session._jsparkSession.conf().getAll().mkString("\0").split("\0")  # one round trip
     values = {key: value for key, _, value in (p.partition(" -> ") for p in pairs)}
-    return comparable(values) | _read_database(session)
+    return comparable(values) | read_database(session)
 
 
-def _read_database(session: SparkSession) -> dict[str, str]:
+def read_database(session: SparkSession) -> dict[str, str]:
+    """Return only the setting `DATABASE`."""
     with suppress(Exception):  # the catalog cannot be loaded, which the handler's queries report
         catalog = session.catalog.currentCatalog().replace("`", "``")
         return {DATABASE: f"`{catalog}`.{session.catalog.currentDatabase()}".removesuffix(".")}
@@ -106,18 +108,12 @@ def is_modifiable(session: SparkSession, key: str) -> bool:
 def effective_setting(session: SparkSession, key: str) -> str | None:
     """Return the value or default of a setting, or None if it has neither."""
     if key == DATABASE:
-        return _read_database(session).get(key)
+        return read_database(session).get(key)
     return session.conf.get(key) if session.conf.isModifiable(key) else session.conf.get(key, None)
 
 
-def _private_field(owner: Any, name: str) -> Any:
-    field = owner.getClass().getDeclaredField(name)
-    field.setAccessible(True)
-    return field.get(owner)
-
-
 def _cache_entries(session: Any) -> list[Any]:
-    entries = _private_field(session._jsparkSession.sharedState().cacheManager(), "cachedData")
+    entries = private_field(session._jsparkSession.sharedState().cacheManager(), "cachedData")
     return [entries.apply(index) for index in range(entries.size())]
 
 
@@ -162,18 +158,23 @@ def can_copy(session: SparkSession) -> bool:
     return not is_connect(session) or hasattr(type(session), "cloneSession")
 
 
-def copy(session: Any) -> SparkSession:
-    """Return a session with a copy of the settings, views and registered functions."""
+def copy(session: Any, database: Settings | None = None) -> SparkSession:
+    """Return a session with a copy of the settings, views and registered functions.
+
+    `database` is the result of `read_database`, if it is known.
+    """
     if not is_connect(session):
         copied = copy_session(session)
     elif can_copy(session):
+        journal = journal_of(session).copy()
         copied = session.cloneSession()
+        JOURNALS[copied.client] = journal
     else:
         copied = type(session)(deepcopy(session.client._builder))
         write_settings(copied, read_settings(session))
     if is_connect(copied) and hasattr(copied.client, "_on_exit"):
         atexit.unregister(copied.client._on_exit)  # it would keep each client in memory
-    write_settings(copied, _read_database(session))  # a clone lacks the selected catalog
+    write_settings(copied, database or read_database(session))  # a clone lacks the catalog
     COPIES.add(copied)
     return copied
 
@@ -222,18 +223,22 @@ def _disconnect() -> None:
 
 
 @contextmanager
-def isolated(source: SparkSession) -> Iterator[SparkSession]:
-    """Yield a copy for one run. Afterwards, stop its streaming queries and release its cache."""
-    session, run = copy(source), uuid4().hex
+def isolated(
+    source: SparkSession, defined: Definitions, database: Settings
+) -> Iterator[SparkSession]:
+    """Yield a copy for one run. Afterwards, stop its streaming queries and release its cache.
+
+    `defined` and `database` describe `source`.
+    """
+    session, run = copy(source, database), uuid4().hex
     session.conf.set(_RUN, run)
-    RUNS.add(session)
     if is_connect(session):
         _persisted[session] = []
     try:
         yield session
     finally:
         if is_connect(session):
-            _release_connect(session, source)
+            _release_connect(session, defined)
         else:
             _release_classic(session, run)
 
@@ -246,17 +251,18 @@ def _release_classic(session: Any, run: str) -> None:
         if _run_of(entry) == run:
             java.sharedState().cacheManager().uncacheQuery(java, entry.plan(), False, False)
     # Spark never removes this listener, which it adds for each session.
-    java.sparkContext().removeSparkListener(_private_field(java.streams(), "listenerBus"))
+    java.sparkContext().removeSparkListener(private_field(java.streams(), "listenerBus"))
 
 
-def _release_connect(session: Any, source: SparkSession) -> None:
+def _release_connect(session: Any, inherited: Definitions) -> None:
     frames = _persisted.pop(session)
     if session.is_stopped:
         return
     try:
         for frame in filter(_is_cached, frames):
             frame.unpersist()
-        for _, name in read_definitions(session).keys() - read_definitions(source).keys():
-            session.catalog.dropTempView(name)  # this releases the data of `CACHE TABLE`
+        for key, definition in read_definitions(session).items():
+            if key not in inherited:
+                definition.drop(session)  # this releases the data of `CACHE TABLE`
     finally:
         close(session)
