@@ -9,7 +9,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from embedq.platform.types import Poller, PollSet
 
@@ -28,6 +28,8 @@ MAX_LOOP_SOCKETS: Final[int] = sys.maxsize
 HAS_UNIX_SOCKETS: Final[bool] = True
 #: Whether `unacknowledged_bytes` can read the send queue of a TCP socket.
 REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
+
+T = TypeVar("T")
 
 #: Linux `struct ucred`: pid, uid, gid.
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -127,23 +129,31 @@ def end_segment(fd: int, data: bytes) -> int:
     """
     if sys.platform != "linux":
         return 0
-    # This class is not replaced by gevent, and with this type it ignores `setdefaulttimeout`.
-    sock = socket.SocketType(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
     try:
-        return sock.send(data, socket.MSG_EOR)
+        return _call_on_descriptor(fd, lambda sock: sock.send(data, socket.MSG_EOR))
     except OSError:
         return 0
-    finally:
-        sock.detach()
 
 
 def is_disconnected(sock: socket.socket) -> bool:
     """Return whether a TCP connection is over, without consuming its error."""
     try:
-        sock.getpeername()
+        # The sockets of uvloop cache the peer's address.
+        _call_on_descriptor(sock.fileno(), socket.SocketType.getpeername)
     except OSError:
         return True
     return False
+
+
+def _call_on_descriptor(fd: int, call: Callable[[socket.SocketType], T]) -> T:
+    """Pass `call` a socket for a non-blocking descriptor, and leave the descriptor open."""
+    # This class is not replaced by gevent, and with this type it ignores `setdefaulttimeout`.
+    kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+    sock = socket.SocketType(type=kind, fileno=fd)
+    try:
+        return call(sock)
+    finally:
+        sock.detach()
 
 
 def unacknowledged_bytes(
