@@ -52,8 +52,8 @@ class Session:
     #: Set this if the client is waiting for a reply to the data just received. The TCP ACK is then
     #: sent with the reply, which saves a packet.
     answers: bool = False
-    #: Set this while a received request waits for an operation, unless reading is paused for it.
-    #: A stopping listener waits for the request, because it may be a put.
+    #: Set this while a received request waits for an operation. A stopping listener waits for the
+    #: request, because it may be a put.
     is_suspended: bool = False
 
     def received(self, data: bytes) -> None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.net")
 #: How long a connection may store no put. It exceeds the 0.2 s of a TCP retransmission on Linux.
 _QUIET_S: Final = 0.25
-#: How long a client may read none of its output.
+#: How long a client may read none of its output, and a paused session may make no progress.
 _STALL_S: Final = 1.0
 #: How long to wait after the grace period for the puts that are being committed.
 _COMMIT_TIMEOUT_S: Final = 1.0
@@ -56,6 +56,7 @@ class _Client:
         self._input = _Progress(stream.bytes_in, now - idle_s)
         self._activity = _Progress(self._activity_state(), now - idle_s)
         self._output = _Progress()
+        self._session = _Progress()
         # Once the connection is quiet: the end of the input that had arrived, and the number of
         # complete frames in that input.
         self._last_byte: int | None = None
@@ -70,22 +71,43 @@ class _Client:
         """Return what changes with each put, and with the login that precedes the first one."""
         return self.connection.broker.completed_puts, self.connection.identity is None
 
+    def _is_active(self, now: float) -> bool:
+        """Return whether the client has published too recently to be quiet."""
+        is_storing = self.connection.broker.is_storing
+        idle_s = self._activity.age(self._activity_state(), now, is_busy=is_storing)
+        return is_storing or idle_s <= _QUIET_S
+
     def check(self, now: float) -> None:
         """Close the connection if there is no reason to keep it."""
         broker, stream = self.connection.broker, self._stream
-        idle_s = self._activity.age(self._activity_state(), now, is_busy=broker.is_storing)
+        is_active = self._is_active(now)
         sent = stream.bytes_out - stream.unsent
         if self._output.age(sent, now, is_busy=not stream.unsent) > _STALL_S:
             self.abort()
-        elif idle_s <= _QUIET_S or broker.is_storing:
+        elif is_active:
             self._last_byte = self._last_frame = None
             stream.resume_reading(_PAUSE)
             if self.connection.is_closing:
                 self.drain()
         elif broker.pending_puts:  # their queue is full
             self.abort()
-        elif self.connection.is_closing or not self._expects_put(now):
+        elif self.connection.is_closing or self._is_stuck(now) or not self._expects_put(now):
             self.drain(is_quiet=True)
+
+    def _is_stuck(self, now: float) -> bool:
+        """Return whether the session has long paused reading without waiting for an operation.
+
+        It then waits for something that the shutdown prevents, such as the reply to an RPC call.
+        """
+        connection, stream = self.connection, self._stream
+        is_waiting = (
+            connection.broker.pending > 0
+            or connection.is_suspended
+            or stream.is_paused_for("login")
+        )
+        is_busy = is_waiting or not stream.is_paused_for("session")
+        state = stream.bytes_in, stream.bytes_out, self._activity_state()
+        return self._session.age(state, now, is_busy=is_busy) > _STALL_S
 
     def _expects_put(self, now: float) -> bool:
         """Return whether the input that had arrived when the client became quiet may hold a put.
@@ -118,12 +140,18 @@ class _Client:
         self._give_up_input(is_quiet=is_quiet)
         self.connection.drain()
 
-    def interrupt(self) -> None:
-        """Drain a client that is not quiet, because the grace period is over."""
-        connection = self.connection
-        if connection.broker.has_put and connection.broker.retries_puts and not self._is_drained:
+    def interrupt(self, now: float) -> None:
+        """Drain the client, because the grace period is over."""
+        connection, broker = self.connection, self.connection.broker
+        if (
+            broker.has_put
+            and broker.retries_puts
+            and not self._is_drained
+            and self._is_active(now)
+        ):
             # After a graceful close, its next write would succeed and be lost without an error.
             connection.reset_if_killed(on=True)
+            self._stream.discard_input()
         self.drain()
 
     def abort(self) -> None:
@@ -244,7 +272,7 @@ class Shutdown:
         """Answer the puts that are being committed, and then abort the open connections."""
         site, deadline = self._site, self._now() + _COMMIT_TIMEOUT_S
         for client in self._open_clients():
-            client.interrupt()
+            client.interrupt(self._now())
         while self._has_commits() and self._now() < deadline:  # noqa: ASYNC110  # many sources
             await asyncio.sleep(_POLL_S)
         if site.connections:

@@ -265,7 +265,9 @@ def test_put_from_before_the_stop_does_not_wait_for_room(broker, dialect, connec
 
 
 @needs_reset
-def test_active_publisher_is_reset_when_the_grace_period_ends(broker, dialect, connect, set_quiet):
+def test_active_publisher_is_reset_when_the_grace_period_ends(
+    broker, dialect, connect, warnings, set_quiet
+):
     set_quiet(HOUR)
     listener = broker.listen(dialect.url)
     client = connect(listener)
@@ -275,6 +277,16 @@ def test_active_publisher_is_reset_when_the_grace_period_ends(broker, dialect, c
     listener.close()
     with pytest.raises(ConnectionError):
         client.recv(1)
+    assert warnings() == [UNREAD]
+
+
+def test_quiet_publisher_is_not_reset_without_a_grace_period(broker, dialect, connect, warnings):
+    listener = broker.listen(dialect.url)
+    client = connect(listener)
+    client.sendall(encode(dialect, [b"x"]))
+    wait_until(lambda: stored(broker) and not pending_puts(listener))
+    stop(listener, grace=0)
+    assert (client.recv(1), warnings()) == (b"", [])
 
 
 def test_stop_waits_for_the_end_of_an_outage(broker, dialect, connect, warnings, monkeypatch):
