@@ -6,7 +6,7 @@ import json
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import NamedTuple
 
 import pytest
@@ -21,6 +21,7 @@ from embedq_transports.tmq import requests as tmq
 from embedq_transports.tmq.frames import PING, PREAMBLE
 from embedq_transports.tmq.wire import ClientWire
 from tests.conformance.transport_suite import dial
+from tests.interop.tmq_client import TmqClient
 from tests.interop.zbus_client import _UPGRADE
 from tests.net.client import context
 from tests.net.stopping import (
@@ -272,3 +273,37 @@ def test_later_client_is_refused_while_a_publisher_continues(
     client.shutdown(socket.SHUT_WR)
     listener.close()
     assert (stored(broker), warnings()) == ([b"first", b"last"], [])
+
+
+def test_route_queue_keeps_pushes_after_the_stop_has_disconnected_its_member(
+    broker, stack, set_quiet
+):
+    set_quiet(HOUR)
+    listener = broker.listen("tmq://127.0.0.1:0?status=route&create=1")
+    member = stack.enter_context(closing(TmqClient(listener.address, "member")))
+    member.join("q")
+    (connection,) = listener.inner._site.connections
+    connection.stream.last_read_at -= 2 * HOUR
+    publisher = stack.enter_context(closing(TmqClient(listener.address, "publisher")))
+    publisher.accepted()
+    begin_stop(listener)
+    wait_until(lambda: listener.stats.connections == 1)
+    publisher.push("unjoined", 1, b"dropped")
+    publisher.push("q", 1, b"kept")
+    publisher.socket.shutdown(socket.SHUT_WR)
+    listener.close()
+    assert (stored(broker), broker.queue("unjoined/1").stats().length) == ([b"kept"], 0)
+
+
+def test_unanswered_rpc_calls_do_not_prolong_the_stop(broker, stack, warnings, monkeypatch):
+    monkeypatch.setattr("embedq.net.shutdown._STALL_S", 0.05)
+    monkeypatch.setattr("embedq_transports.zbus.session._MAX_OUTSTANDING", 2)
+    broker.queue(QUEUE, bytes).group("default", start="beginning")
+    listener = broker.listen("zbus://127.0.0.1:0?call_timeout=1h")
+    service, caller = (stack.enter_context(dial(listener)) for _ in range(2))
+    service.sendall(_UPGRADE + websocket(cmd="sub", mq=QUEUE, channel="default", id="subscribed"))
+    wait_until(lambda: b"subscribed" in service.recv(1 << 16, socket.MSG_PEEK))
+    caller.sendall(3 * b"GET /q/1 HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    wait_until(lambda: broker.queue(QUEUE, bytes).stats().put == 2)
+    stop(listener)
+    assert warnings() == [UNREAD]

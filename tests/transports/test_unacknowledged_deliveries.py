@@ -8,11 +8,13 @@ import socket
 import struct
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
 from embedq.net import TLS, NetLimits
+from embedq.platform.sockets import is_disconnected
 from embedq_transports.mmqp.requests import Poll, encode_request
 from embedq_transports.tmq.frames import PREAMBLE
 from tests.interop import tmq_client as tmq
@@ -237,6 +239,55 @@ def test_tmq_member_that_does_not_read_leaves_the_window_to_the_others(queue, se
             queue.put("<small>")
             read_until(reader, b"<small>")
     assert_released(queue)
+
+
+@pytest.mark.parametrize("status", ["push", "roundrobin"])
+def test_tmq_member_that_does_not_read_holds_a_bounded_number(queue, serve, status, monkeypatch):
+    monkeypatch.setattr("embedq_transports.tmq.subscriptions._MAX_IN_TRANSIT", 3)
+    listener, connect = serve(f"tmq://127.0.0.1:0?acknowledge=0&status={status}&window=1")
+    queue.put_many([LARGE, *(f"<{number}>" for number in range(1, 9))])
+    with connect(JOIN):
+        wait_until(lambda: queue.stats().groups[0].leased >= 3)
+        with connect(JOIN) as reader:
+            found = re.findall(rb"<(\d)>", read_until(reader, b"<8>"))
+    assert found == [b"%d" % number for number in range(3, 9)]
+
+
+@pytest.mark.parametrize("status", ["push", "roundrobin"])
+def test_tmq_member_at_the_bound_gets_all_messages_in_order(queue, serve, status, monkeypatch):
+    monkeypatch.setattr("embedq_transports.tmq.subscriptions._MAX_IN_TRANSIT", 3)
+    _, connect = serve(f"tmq://127.0.0.1:0?acknowledge=0&status={status}&window=2")
+    queue.put_many([LARGE, *(f"<{number}>" for number in range(50))])
+    with connect(JOIN) as reader:
+        wait_until(lambda: queue.stats().groups[0].leased >= 3)
+        found = re.findall(rb"<(\d+)>", read_until(reader, b"<49>"))
+    assert found == [b"%d" % number for number in range(50)]
+
+
+def test_slow_tmq_first_acquirer_is_not_disconnected(broker, queue):
+    listener = broker.listen("tmq://127.0.0.1:0?acknowledge=0&window=4")
+    with closing(tmq.TmqClient(listener.address)) as first:
+        first.update("q", 1, only_first_acquirer=True)
+        first.join("q")
+        with closing(tmq.TmqClient(listener.address)) as second:
+            second.join("q")
+            queue.put_many(["x" * (1 << 19)] * 40)
+            for _ in range(40):
+                first.message()
+                assert queue.stats().groups[0].leased <= 2 * 4  # includes uncommitted acks
+
+
+def test_reset_is_noticed_through_a_socket_that_caches_its_peer():
+    """uvloop gives protocols such a socket."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        client = socket.create_connection(server.getsockname())
+        accepted, peer = server.accept()
+    with accepted, client:
+        caching = SimpleNamespace(fileno=accepted.fileno, getpeername=lambda: peer)
+        assert not is_disconnected(caching)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client.close()
+        wait_until(lambda: is_disconnected(caching))
 
 
 def test_mmqp_client_that_ignores_the_tls_close_gets_no_duplicate(broker, queue, certs):  # noqa: F811

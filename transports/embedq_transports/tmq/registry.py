@@ -35,6 +35,8 @@ class Registry:
         self._groups: dict[bytes, dict[Member, None]] = {}  # by "@name:…" and "@type:…"
         self._groups_of: dict[Member, Sequence[bytes]] = {}
         self._removed: set[tuple[str, int | None]] = set()
+        #: The keys of the channels whose members have disconnected while the listener stops.
+        self._left_during_stop: set[str] = set()
         self.metadata.load(site)
 
     def persist(self, entry: Entry, callback: Callback) -> None:
@@ -44,9 +46,12 @@ class Registry:
     def _interests(self) -> list[Interest]:
         return [interest(each.name) for each in self.channels.values() if each.members]
 
-    def has_remote_members(self, channel: Channel) -> bool:
-        """Return whether another listener may have had a member at the last refresh."""
-        return self.metadata.remote is None or interest(channel.name) in self.metadata.remote
+    def has_other_members(self, channel: Channel) -> bool:
+        """Return whether the stop has disconnected a member, or another listener may have one."""
+        remote = self.metadata.remote
+        if remote is None or channel_key(channel.name) in self._left_during_stop:
+            return True
+        return interest(channel.name) in remote
 
     def _restore(self, queues: list[str], changed: list[Entry], _deleted: list[Entry]) -> None:
         self._removed -= {entry.key for entry in changed}
@@ -166,6 +171,8 @@ class Registry:
                 del self._groups[group]
         self.pending_requests.forget_consumer(client)
         for channel in list(client.joined):
+            if self.site.is_draining:
+                self._left_during_stop.add(channel_key(channel.name))
             channel.leave(client)
             self.prune(channel)
 

@@ -476,7 +476,7 @@ class FrameHandler:
         elif (
             config.status is not QueueStatus.ROUTE
             or queue.has_consumers
-            or self._registry.has_remote_members(queue.channel)
+            or self._registry.has_other_members(queue.channel)
         ):
             self._put(frame, queue)
         elif self._session.is_refreshed:

@@ -31,6 +31,9 @@ _AckKey = tuple[object, bytes]
 
 #: With Wait-For-Acknowledge, only one message is in flight.
 _SERIAL_WINDOW: Final = 1
+#: A member counts as slow while this many messages of a queue without acks have yet to arrive.
+#: Send buffers alone would allow about 100,000 small messages, each with a lease in memory.
+_MAX_IN_TRANSIT: Final = 4_096
 _NEW: Final = object()
 
 
@@ -119,9 +122,14 @@ class InFlightMessage:
             data = encoded.get(key)
             if data is None:
                 data = encoded[key] = member.encode(frame)
-            member.write(data, None if self.needs_ack else partial(self._on_arrived, member))
+            if self.needs_ack:
+                member.write(data)
+            else:
+                self.queue.begin_transit(member)
+                member.write(data, partial(self._on_arrived, member))
 
     def _on_arrived(self, member: Member, has_arrived: bool) -> None:  # noqa: FBT001
+        self.queue.end_transit(member)
         if not has_arrived:
             self.remove_holder(member)
         elif not self.is_settled:
@@ -251,6 +259,7 @@ class Queue:
         self._subscription: Subscription | None = None
         self._members: list[Member] = []  # Members that may consume, in join order.
         self._last: Member | None = None  # The previous round-robin recipient.
+        self._in_transit: dict[Member, int] = {}  # Copies without acks that have yet to arrive.
         self._window = 0
         self._update_scheduled = False
         self._deadlines: deque[tuple[float, InFlightMessage]] = deque()  # Earliest first.
@@ -309,9 +318,27 @@ class Queue:
         self._update_scheduled = False
         if self._subscription is not None:
             blocked = all(
-                each.is_backpressured or each.pending_acks.at_limit for each in self._members
+                each.is_backpressured or each.pending_acks.at_limit or self._lags(each)
+                for each in self._members
             )
             self._set_window(0 if blocked else self._full_window())
+
+    def begin_transit(self, member: Member) -> None:
+        """Count a copy that is sent to a member and needs no acknowledgement."""
+        self._in_transit[member] = self._in_transit.get(member, 0) + 1
+
+    def end_transit(self, member: Member) -> None:
+        """Stop counting a copy that has arrived or failed."""
+        if remaining := self._in_transit.pop(member) - 1:
+            self._in_transit[member] = remaining
+        if remaining == _MAX_IN_TRANSIT - 1:
+            self.update_window()
+
+    def _lags(self, member: Member) -> bool:
+        return self._in_transit.get(member, 0) >= _MAX_IN_TRANSIT
+
+    def _is_full(self, member: Member) -> bool:
+        return member.is_full or self._lags(member)
 
     def _full_window(self) -> int:
         return _SERIAL_WINDOW if self.config.wait_for_ack else self._listener.window
@@ -329,7 +356,7 @@ class Queue:
             delivery.release()
             return
         self.deliver_to(members, delivery)
-        if all(each.is_full or each.pending_acks.at_limit for each in self._members):
+        if all(self._is_full(each) or each.pending_acks.at_limit for each in self._members):
             self._set_window(0)
         if not self._update_scheduled:
             self._update_scheduled = True
@@ -382,8 +409,10 @@ class Queue:
     def send(self, in_flight: InFlightMessage, copies: Sequence[tuple[Member, Frame]]) -> None:
         """Send the copies, and start the ack timeout if one applies."""
         in_flight.send(copies)
-        if not (in_flight.needs_ack or self.config.wait_for_ack):
-            # The send buffers bound these messages. If they counted against the window, a member
+        config = self.config
+        has_one_recipient = config.first_only and config.status is not QueueStatus.ROUND_ROBIN
+        if not (in_flight.needs_ack or config.wait_for_ack or has_one_recipient):
+            # `_MAX_IN_TRANSIT` bounds these messages. If they counted against the window, a member
             # that stops reading would block the others.
             in_flight.delivery.detach()
         if in_flight.needs_ack and in_flight.ack_timeout_s:
@@ -412,7 +441,7 @@ class Queue:
         rotation = [each for each in rotation if not each.pending_acks.at_limit]
         if not rotation:
             return ()
-        self._last = next((each for each in rotation if not each.is_full), rotation[0])
+        self._last = next((each for each in rotation if not self._is_full(each)), rotation[0])
         return (self._last,)
 
     def _add_deadline(self, at: float, in_flight: InFlightMessage) -> None:
