@@ -12,8 +12,8 @@ class FakeTransport(asyncio.Transport):
     def __init__(self, protocol: asyncio.BufferedProtocol, number: int, *, reads: bool) -> None:
         super().__init__({"peername": ("127.0.0.1", number)})
         self.sent = bytearray()
-        #: Bytes that arrived before the server closed. Later bytes count as not sent.
-        self.taken = bytearray()
+        #: The bytes that arrived before and after the server's EOF.
+        self.taken, self.late = bytearray(), bytearray()
         self.is_over = False
         #: Which side sent EOF first.
         self.ended_by_server = self.ended_by_client = False
@@ -27,7 +27,9 @@ class FakeTransport(asyncio.Transport):
 
     def feed(self, data: bytes) -> None:
         """Deliver bytes from the client."""
-        if not self.ended_by_server:
+        if self.ended_by_server:
+            self.late += data
+        else:
             self.taken += data
         self._protocol.data_received(data)
 

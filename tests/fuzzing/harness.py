@@ -254,8 +254,9 @@ class Round:
         wrong = dialect.check_response(answer, wire, ends=ends) if client.reads else None
         if wrong is not None:
             self._problems.append(Problem(f"is answered with {wrong}", data))
+        late = [*wire.feed(bytes(transport.late)), *wire.end()] if transport.late else []
         transcript = Transcript(
-            events, answer, cause, has_stayed, transport.ended_by_server, is_within
+            events, answer, cause, has_stayed, transport.ended_by_server, is_within, late
         )
         expected = dialect.expected_messages(transcript)
         if expected is not None:

@@ -38,7 +38,7 @@ class Transcript:
 
     `events` are the requests that arrived before the server closed. `has_stayed` means the client
     read until the server closed. `is_early` means the server closed before the client's EOF, and
-    `is_within` that a frame was incomplete at that time.
+    `is_within` that a frame was incomplete at that time. `late_events` arrived afterwards.
     """
 
     events: Sequence[Any]
@@ -47,6 +47,7 @@ class Transcript:
     has_stayed: bool
     is_early: bool
     is_within: bool
+    late_events: Sequence[Any] = ()
 
 
 @dataclass
@@ -136,6 +137,11 @@ def expected_for_mmqp(transcript: Transcript) -> Expected:
         if transcript.has_stayed
         else _expected_after_reset(transcript)
     )
+    # Sends that follow the server's EOF are stored, unless the connection ends with an error.
+    late = [message_of(each) for each in transcript.late_events if isinstance(each, MmqpSend)]
+    expected.possible += filter(None, late)
+    if transcript.has_stayed and transcript.cause == "end":
+        expected.certain += filter(None, late)
     # The server closes after a single request or a ping. After several requests it must wait for
     # EOF, because the virtual clock does not advance before then.
     count = len(transcript.events)

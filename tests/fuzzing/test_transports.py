@@ -45,9 +45,9 @@ def test_the_same_seed_gives_the_same_inputs():
     assert first == again != other
 
 
-def test_data_sent_after_the_server_closed_is_not_expected_in_the_store(monkeypatch):
+def test_send_after_the_server_eof_is_expected_in_the_store(monkeypatch):
     request = encode_request(Send("q", b"hello"))
-    # Deliver the second request after the server has closed the connection.
+    # Deliver the second request after the server has sent EOF.
     monkeypatch.setattr(
         harness, "pieces", lambda _rng, data: [data[: len(request)], data[len(request) :]]
     )
