@@ -81,7 +81,8 @@ class _Client:
         """Close the connection if there is no reason to keep it."""
         broker, stream = self.connection.broker, self._stream
         is_active = self._is_active(now)
-        sent = stream.bytes_out - stream.unsent
+        # The kernel takes more output only in large steps, so TCP acknowledgements count too.
+        sent = stream.bytes_out - stream.unsent, stream.last_write_at
         if self._output.age(sent, now, is_busy=not stream.unsent) > _STALL_S:
             self.abort()
         elif is_active:

@@ -30,7 +30,7 @@ _PROMPT_S: Final = 0.0003
 _DELAYED_S: Final = 0.03
 #: The longest usual delay of an ACK, which is 200 ms on Windows, plus a margin.
 _RECENT_S: Final = 0.25
-#: How long a stopping listener waits for the acknowledgement of bytes that the kernel has.
+#: How long a stopping listener waits for a peer that acknowledges none of the kernel's bytes.
 _STOP_TIMEOUT_S: Final = 1.0
 
 
@@ -101,7 +101,7 @@ class TcpAcks:
         self._afterwards.append(call)
 
     def limit_wait(self) -> None:
-        """Abort the connection if writes keep waiting, because the listener is stopping."""
+        """Abort the connection if the peer stops reading, because the listener is stopping."""
         self._stop_at = self._loop.time() + _STOP_TIMEOUT_S
 
     def check(self) -> None:
@@ -165,6 +165,8 @@ class TcpAcks:
             self.needs_two_segments |= now - self._waiting_since > _DELAYED_S
             self._is_near = now - self._waiting_since < 2 * _MIN_INTERVAL_S
             self._waiting_since = now
+            if self._stop_at < math.inf:
+                self.limit_wait()
             self._on_progress()
         writes = self.writes
         while writes and writes[0][0] <= self._acknowledged:

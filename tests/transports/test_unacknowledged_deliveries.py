@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import socket
 import struct
@@ -198,6 +199,21 @@ def test_stop_waits_for_a_client_that_reads(queue, consumer, serve):
     wait_until(lambda: queue.stats().length == 0)
 
 
+def test_stop_keeps_waiting_while_the_client_reads(queue, serve, monkeypatch):
+    monkeypatch.setattr("embedq.net.tcp_acks._STOP_TIMEOUT_S", 3_600)
+    queue.put(LARGE)
+    listener, connect = serve(CONSUMERS["TMQ push"].url)
+    with connect(JOIN) as sock:
+        wait_until_sent(listener)
+        (acks,) = listener.inner._network.in_transit
+        listener.inner.begin_drain(3_600)
+        wait_until(lambda: acks._stop_at < math.inf)
+        deadline = acks._stop_at
+        read_until(sock, b"x>")
+        listener.close()
+    assert acks._stop_at > deadline
+
+
 def test_stop_releases_the_message_of_a_client_that_does_not_read(
     queue, consumer, serve, monkeypatch
 ):
@@ -244,7 +260,7 @@ def test_tmq_member_that_does_not_read_leaves_the_window_to_the_others(queue, se
 @pytest.mark.parametrize("status", ["push", "roundrobin"])
 def test_tmq_member_that_does_not_read_holds_a_bounded_number(queue, serve, status, monkeypatch):
     monkeypatch.setattr("embedq_transports.tmq.subscriptions._MAX_IN_TRANSIT", 3)
-    listener, connect = serve(f"tmq://127.0.0.1:0?acknowledge=0&status={status}&window=1")
+    _, connect = serve(f"tmq://127.0.0.1:0?acknowledge=0&status={status}&window=1")
     queue.put_many([LARGE, *(f"<{number}>" for number in range(1, 9))])
     with connect(JOIN):
         wait_until(lambda: queue.stats().groups[0].leased >= 3)
@@ -278,7 +294,7 @@ def test_slow_tmq_first_acquirer_is_not_disconnected(broker, queue):
 
 
 def test_reset_is_noticed_through_a_socket_that_caches_its_peer():
-    """uvloop gives protocols such a socket."""
+    """Protocols get such a socket from uvloop."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         client = socket.create_connection(server.getsockname())
         accepted, peer = server.accept()
