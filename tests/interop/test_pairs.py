@@ -139,11 +139,11 @@ def test_consumer_receives_the_fields_of_its_protocol(connect, queue, consumer):
     assert taken == SEEN[consumer]
 
 
-#: The max_attempts (None: unlimited) and ordering key of each producer's messages.
+#: The max_attempts and ordering key of each producer's messages.
 PUT = {
     "Python": (5, None),
-    "SSPQ": (4, None),
-    "PHPMQ": (None, None),
+    "SSPQ": (5, None),
+    "PHPMQ": (5, None),
     "MMQP": (5, None),
     "TMQ": (5, None),
     "zbus": (5, None),
