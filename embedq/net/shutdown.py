@@ -62,7 +62,7 @@ class _Client:
         self._last_byte: int | None = None
         self._last_frame: int | None = None
         self._is_drained = False
-        self.is_aborted = False
+        self.is_aborted = self.is_interrupted = False
         #: The puts that were given up and that `Site` does not retry.
         self.unstored = 0
         stream.resets_if_unread = not connection.is_closing
@@ -153,6 +153,7 @@ class _Client:
             # After a graceful close, its next write would succeed and be lost without an error.
             connection.reset_if_killed(on=True)
             self._stream.discard_input()
+            self.is_interrupted = True
         self.drain()
 
     def abort(self) -> None:
@@ -202,7 +203,7 @@ class Shutdown:
         self._clients: dict[Connection, _Client] = {}
 
     async def run(self) -> int:
-        """Return the number of connections that were aborted."""
+        """Return the number of connections that were aborted or reset while they published."""
         site = self._site
         site.broker.stop_deliveries()
         for client in self._open_clients():
@@ -215,7 +216,7 @@ class Shutdown:
             await asyncio.sleep(_POLL_S)
         await self._close_remaining()
         self._log_losses(has_refused=has_refused)
-        return sum(each.is_aborted for each in self._clients.values())
+        return sum(each.is_aborted or each.is_interrupted for each in self._clients.values())
 
     def _is_in_grace_period(self) -> bool:
         return self._now() < self._deadline and not self._grace_ended.is_set()

@@ -273,11 +273,12 @@ def test_active_publisher_is_reset_when_the_grace_period_ends(
     client = connect(listener)
     begin_stop(listener, lambda: client.sendall(encode(dialect, [b"x"])))
     wait_until(lambda: stored(broker))
-    listener.inner.end_grace_period()
+    inner = listener.inner
+    inner.end_grace_period()
     listener.close()
     with pytest.raises(ConnectionError):
         client.recv(1)
-    assert warnings() == [UNREAD]
+    assert (warnings(), inner.cut) == ([UNREAD], 1)
 
 
 def test_quiet_publisher_is_not_reset_without_a_grace_period(broker, dialect, connect, warnings):

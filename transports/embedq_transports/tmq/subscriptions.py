@@ -123,7 +123,7 @@ class InFlightMessage:
             if data is None:
                 data = encoded[key] = member.encode(frame)
             if self.needs_ack:
-                member.write(data)
+                member.write(data, None)
             else:
                 self.queue.begin_transit(member)
                 member.write(data, partial(self._on_arrived, member))
