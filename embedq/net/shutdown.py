@@ -152,8 +152,11 @@ class _Client:
         ):
             # After a graceful close, its next write would succeed and be lost without an error.
             connection.reset_if_killed(on=True)
-            self._stream.discard_input()
             self.is_interrupted = True
+            if not connection.site.network.puts.is_blocked(
+                broker
+            ):  # otherwise its puts are logged
+                self._stream.discard_input()
         self.drain()
 
     def abort(self) -> None:
