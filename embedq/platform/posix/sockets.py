@@ -29,7 +29,7 @@ HAS_UNIX_SOCKETS: Final[bool] = True
 #: Whether `unacknowledged_bytes` can read the send queue of a TCP socket.
 REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
 
-T = TypeVar("T")
+_T = TypeVar("_T")
 
 #: Linux `struct ucred`: pid, uid, gid.
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -145,7 +145,7 @@ def is_disconnected(sock: socket.socket) -> bool:
     return False
 
 
-def _call_on_descriptor(fd: int, call: Callable[[socket.SocketType], T]) -> T:
+def _call_on_descriptor(fd: int, call: Callable[[socket.SocketType], _T]) -> _T:
     """Pass `call` a socket for a non-blocking descriptor, and leave the descriptor open."""
     # This class is not replaced by gevent, and with this type it ignores `setdefaulttimeout`.
     kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
