@@ -836,9 +836,8 @@ class Site:
             refusal = "address"
         elif self.network.free_sockets <= 0:
             refusal = "connections"
-        elif (
-            self.is_draining
-        ):  # the whole backlog is accepted at once, which can exceed the limits
+        elif self.is_draining:
+            # The whole backlog is accepted at once, which can exceed the limits.
             connection.broker.stop_deliveries()
         elif self._excess >= 0 and not self._pause_for_puts():
             refusal = "connections"

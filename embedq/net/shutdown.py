@@ -153,11 +153,14 @@ class _Client:
             # After a graceful close, its next write would succeed and be lost without an error.
             connection.reset_if_killed(on=True)
             self.is_interrupted = True
-            if not connection.site.network.puts.is_blocked(
-                broker
-            ):  # otherwise its puts are logged
-                self._stream.discard_input()
         self.drain()
+
+    @property
+    def has_lost_input(self) -> bool:
+        """Whether it was reset with input unread, or before it had finished sending."""
+        # Pending puts have a warning of their own.
+        was_sending = self.is_interrupted and not self.connection.broker.pending_puts
+        return was_sending or self._stream.must_reset
 
     def abort(self) -> None:
         """Close immediately."""
@@ -296,7 +299,7 @@ class Shutdown:
 
     def _log_losses(self, *, has_refused: bool) -> None:
         site, clients = self._site, self._clients.values()
-        streams = [each.stream for each in self._clients if each.stream.must_reset]
+        streams = [each.connection.stream for each in clients if each.has_lost_input]
         if (streams or has_refused) and not site.network.discards_puts:
             _log.warning(
                 "listener %s stopped before it had read all input, so messages may be lost. It "
