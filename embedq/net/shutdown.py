@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("embedq.net")
 #: How long a connection may store no put. It exceeds the 0.2 s of a TCP retransmission on Linux.
 _QUIET_S: Final = 0.25
-#: How long a client may read none of its output.
+#: How long a client may read none of its output, and a paused session may make no progress.
 _STALL_S: Final = 1.0
 #: How long to wait after the grace period for the puts that are being committed.
 _COMMIT_TIMEOUT_S: Final = 1.0
@@ -56,12 +56,13 @@ class _Client:
         self._input = _Progress(stream.bytes_in, now - idle_s)
         self._activity = _Progress(self._activity_state(), now - idle_s)
         self._output = _Progress()
+        self._session = _Progress()
         # Once the connection is quiet: the end of the input that had arrived, and the number of
         # complete frames in that input.
         self._last_byte: int | None = None
         self._last_frame: int | None = None
         self._is_drained = False
-        self.is_aborted = False
+        self.is_aborted = self.is_interrupted = False
         #: The puts that were given up and that `Site` does not retry.
         self.unstored = 0
         stream.resets_if_unread = not connection.is_closing
@@ -70,22 +71,44 @@ class _Client:
         """Return what changes with each put, and with the login that precedes the first one."""
         return self.connection.broker.completed_puts, self.connection.identity is None
 
+    def _is_active(self, now: float) -> bool:
+        """Return whether the client has published too recently to be quiet."""
+        is_storing = self.connection.broker.is_storing
+        idle_s = self._activity.age(self._activity_state(), now, is_busy=is_storing)
+        return is_storing or idle_s <= _QUIET_S
+
     def check(self, now: float) -> None:
         """Close the connection if there is no reason to keep it."""
         broker, stream = self.connection.broker, self._stream
-        idle_s = self._activity.age(self._activity_state(), now, is_busy=broker.is_storing)
-        sent = stream.bytes_out - stream.unsent
+        is_active = self._is_active(now)
+        # The kernel takes more output only in large steps, so TCP acknowledgements count too.
+        sent = stream.bytes_out - stream.unsent, stream.last_write_at
         if self._output.age(sent, now, is_busy=not stream.unsent) > _STALL_S:
             self.abort()
-        elif idle_s <= _QUIET_S or broker.is_storing:
+        elif is_active:
             self._last_byte = self._last_frame = None
             stream.resume_reading(_PAUSE)
             if self.connection.is_closing:
                 self.drain()
         elif broker.pending_puts:  # their queue is full
             self.abort()
-        elif self.connection.is_closing or not self._expects_put(now):
+        elif self.connection.is_closing or self._is_stuck(now) or not self._expects_put(now):
             self.drain(is_quiet=True)
+
+    def _is_stuck(self, now: float) -> bool:
+        """Return whether the session has long paused reading without waiting for an operation.
+
+        It then waits for something that the shutdown prevents, such as the reply to an RPC call.
+        """
+        connection, stream = self.connection, self._stream
+        is_waiting = (
+            connection.broker.pending > 0
+            or connection.is_suspended
+            or stream.is_paused_for("login")
+        )
+        is_busy = is_waiting or not stream.is_paused_for("session")
+        state = stream.bytes_in, stream.bytes_out, self._activity_state()
+        return self._session.age(state, now, is_busy=is_busy) > _STALL_S
 
     def _expects_put(self, now: float) -> bool:
         """Return whether the input that had arrived when the client became quiet may hold a put.
@@ -118,13 +141,26 @@ class _Client:
         self._give_up_input(is_quiet=is_quiet)
         self.connection.drain()
 
-    def interrupt(self) -> None:
-        """Drain a client that is not quiet, because the grace period is over."""
-        connection = self.connection
-        if connection.broker.has_put and connection.broker.retries_puts and not self._is_drained:
+    def interrupt(self, now: float) -> None:
+        """Drain the client, because the grace period is over."""
+        connection, broker = self.connection, self.connection.broker
+        if (
+            broker.has_put
+            and broker.retries_puts
+            and not self._is_drained
+            and self._is_active(now)
+        ):
             # After a graceful close, its next write would succeed and be lost without an error.
             connection.reset_if_killed(on=True)
+            self.is_interrupted = True
         self.drain()
+
+    @property
+    def has_lost_input(self) -> bool:
+        """Whether it was reset with input unread, or before it had finished sending."""
+        # Pending puts have a warning of their own.
+        was_sending = self.is_interrupted and not self.connection.broker.pending_puts
+        return was_sending or self._stream.must_reset
 
     def abort(self) -> None:
         """Close immediately."""
@@ -173,7 +209,7 @@ class Shutdown:
         self._clients: dict[Connection, _Client] = {}
 
     async def run(self) -> int:
-        """Return the number of connections that were aborted."""
+        """Return the number of connections that were aborted or reset while they published."""
         site = self._site
         site.broker.stop_deliveries()
         for client in self._open_clients():
@@ -186,7 +222,7 @@ class Shutdown:
             await asyncio.sleep(_POLL_S)
         await self._close_remaining()
         self._log_losses(has_refused=has_refused)
-        return sum(each.is_aborted for each in self._clients.values())
+        return sum(each.is_aborted or each.is_interrupted for each in self._clients.values())
 
     def _is_in_grace_period(self) -> bool:
         return self._now() < self._deadline and not self._grace_ended.is_set()
@@ -244,7 +280,7 @@ class Shutdown:
         """Answer the puts that are being committed, and then abort the open connections."""
         site, deadline = self._site, self._now() + _COMMIT_TIMEOUT_S
         for client in self._open_clients():
-            client.interrupt()
+            client.interrupt(self._now())
         while self._has_commits() and self._now() < deadline:  # noqa: ASYNC110  # many sources
             await asyncio.sleep(_POLL_S)
         if site.connections:
@@ -263,7 +299,7 @@ class Shutdown:
 
     def _log_losses(self, *, has_refused: bool) -> None:
         site, clients = self._site, self._clients.values()
-        streams = [each.stream for each in self._clients if each.stream.must_reset]
+        streams = [each.connection.stream for each in clients if each.has_lost_input]
         if (streams or has_refused) and not site.network.discards_puts:
             _log.warning(
                 "listener %s stopped before it had read all input, so messages may be lost. It "
