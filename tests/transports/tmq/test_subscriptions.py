@@ -287,7 +287,7 @@ def test_round_robin_continues_after_a_member_leaves(site, make):
 
 def test_ack_timeout_is_per_message(site, make):
     one = Client("c1")
-    queue = make(one, request_acknowledge=True)
+    queue = make(one, config={"redeliveries": 0}, request_acknowledge=True)
     first = deliver_all(site, Delivery(site, wire_id="m1"))
     site.advance(10)
     second, third = Delivery(site, wire_id="m2"), Delivery(site, wire_id="m3")
@@ -318,7 +318,7 @@ def test_message_is_dead_lettered_after_its_redeliveries(site, make):
 
 
 def test_shortened_timeout_overtakes_earlier_deadlines(site, make):
-    queue = make(Client("c1"), request_acknowledge=True)
+    queue = make(Client("c1"), config={"redeliveries": 0}, request_acknowledge=True)
     first = deliver_all(site, Delivery(site, wire_id="m1"))
     queue.set_options(QueueOptions(request_acknowledge=True, acknowledge_timeout=1_000))
     second = deliver_all(site, Delivery(site, wire_id="m2"))
