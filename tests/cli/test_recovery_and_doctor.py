@@ -152,6 +152,22 @@ def test_the_doctor_finds_damage(filled):
     assert "quick check" not in filled("doctor", "--skip-check").stdout
 
 
+def test_doctor_advises_keeping_a_wal_only_with_its_own_database(filled, tmp_path):
+    backup, crashed = tmp_path / "backup.db", tmp_path / "crashed.db"
+    filled.ok("backup", str(backup))
+    with open_engine(filled.db) as engine:
+        engine.put(engine.queue("q"), b"x" * 9000)
+        for suffix in ("", "-wal"):
+            shutil.copy(f"{filled.db}{suffix}", f"{crashed}{suffix}")
+    advice = "keep the -wal file"
+    assert advice in filled("--db", str(crashed), "doctor").stdout
+    shutil.copyfile(backup, crashed)
+    result = filled("--db", str(crashed), "doctor")
+    assert result.exit_code == 5
+    assert "log of another database file" in result.stdout
+    assert advice not in result.stdout
+
+
 def test_the_doctor_names_the_host_and_changes_nothing(filled):
     with open_engine(filled.db) as engine:
         engine.put(engine.queue("q"), b"x")

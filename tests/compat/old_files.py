@@ -67,7 +67,7 @@ KINDS = {
     "format 1": ("format 1", 1, ()),
 }
 #: The keys of `meta` that each host changes.
-_PER_HOST = ("epoch", "clean", "seq_reserved", "origin", "death:", "intact_in_boot")
+_PER_HOST = ("epoch", "clean", "seq_reserved", "origin", "wal_salt", "death:", "intact_in_boot")
 
 
 class OldFile(NamedTuple):

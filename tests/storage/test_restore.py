@@ -217,6 +217,7 @@ OPENERS = [
     check,
     lambda path: open_reader(str(path)),  # Spark's readers use it
     lambda path: copy_database(str(path), f"{path}.copy", lambda *_: None),
+    lambda path: salvage(path, f"{path}.saved"),
 ]
 #: After this, the WAL has only a few pages, and not the header of the database.
 ONE_PUT = "broker.backend.store.checkpoint(); queue.put(b'')"
@@ -287,6 +288,33 @@ def test_own_wal_of_a_restored_backup_is_applied(path, tmp_path, lock, is_blocke
         Path(f"{path}.lock").unlink()
     assert ReadOnlyStore(path).read(count_messages) == 21
     assert length(path) == 21
+
+
+@pytest.mark.parametrize("statements", ["broker.start()", "queue.put(b'x' * 9000)", ONE_PUT])
+def test_own_wal_is_applied_beside_the_lock_file_of_an_earlier_host(path, statements):
+    run_and_kill(path, "broker.start()")
+    lock = Path(f"{path}.lock")
+    earlier = lock.read_bytes()
+    run_and_kill(path, statements)
+    lock.write_bytes(earlier)
+    assert length(path) == statements.count("put")
+
+
+def test_file_that_was_used_elsewhere_is_refused_beside_its_old_wal(path, tmp_path):
+    run_and_kill(path, f"queue.put(b''); {ONE_PUT}")
+    save_files(path, tmp_path)
+    put(tmp_path / path.name, 500)
+    overwrite_file(tmp_path, path)
+    with pytest.raises(StoreCorrupt, match="log of another database file"):
+        open_engine(path)
+
+
+def test_own_wal_is_salvaged_if_the_stamp_is_damaged(path, tmp_path):
+    run_and_kill(path, "queue.put(b'x' * 9000)")
+    data = bytearray(path.read_bytes())
+    data[40] ^= 0x40
+    path.write_bytes(data)
+    assert salvage(path, tmp_path / path.name).counts["msg"] == 1
 
 
 def test_wal_of_another_program_on_a_restored_backup_is_applied(path, tmp_path):

@@ -55,6 +55,7 @@ from embedq.storage.disk.files import (
 )
 from embedq.storage.disk.lockfile import Owner, resume_hint
 from embedq.storage.disk.space import free_page_bytes, minimum_bytes
+from embedq.storage.disk.wal import has_foreign_wal
 from embedq.storage.inspect import Finding, Severity
 from embedq.storage.ownership import find_owner
 from embedq.storage.read.counts import STRANDED_MAX, GroupCount, OfflineStats, QueueCount
@@ -363,7 +364,7 @@ def _check_wal(path: Path, owner: Owner | None, facts: Facts) -> Iterator[Findin
             f"because a reader holds an old snapshot (processes: {others or 'unknown'})",
             "stop the reader or end its transaction, so that the host can reuse the log",
         )
-    elif length and host is None and (owner is None or not owner.alive):
+    elif length and (owner is None or not owner.alive) and not has_foreign_wal(path):
         yield Finding(
             Severity.NOTE,
             f"the write-ahead log ({number(length)} bytes) has not been checkpointed",

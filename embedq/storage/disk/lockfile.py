@@ -78,6 +78,8 @@ class WalStamp(NamedTuple):
     salt: int
     #: The cookie in the file itself, if a reader has blocked that checkpoint.
     earlier: int | None
+    #: The WAL's salt when the host started.
+    first_salt: int
 
 
 class _Record(msgspec.Struct, frozen=True):

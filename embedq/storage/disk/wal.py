@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -23,6 +24,7 @@ from embedq.clock import Clock
 from embedq.errors import StoreCorrupt
 from embedq.limits import Limits
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
+from embedq.storage import statements as sql
 from embedq.storage.disk.lockfile import WalStamp, recorded_stamp
 
 _BURST: Final = 10
@@ -40,6 +42,10 @@ _SCHEMA_CHANGES: Final = 10_000
 _RESETS: Final = 1 << 16
 _SALT: Final = slice(16, 20)
 _COOKIE_OFFSET: Final = 40
+_COOKIE: Final = "PRAGMA schema_version"
+#: The key in `meta` for the WAL's salt when the last host started.
+_SALT_KEY: Final = "wal_salt"
+_FIRST_SALT: Final = f"SELECT CAST(total(value) AS INTEGER) FROM meta WHERE key='{_SALT_KEY}'"
 
 
 def checkpoint_pages(connection: sqlite3.Connection, limits: Limits) -> int:
@@ -145,35 +151,44 @@ class WriteAheadLog:
         return complete
 
 
-def write_stamp(connection: sqlite3.Connection) -> None:
+def write_stamp(connection: sqlite3.Connection, file: Path) -> None:
     """Give the database a new stamp, in the current transaction."""
     stamp = _LOWEST_STAMP + (int.from_bytes(os.urandom(4)) >> 2)
-    connection.execute(f"PRAGMA schema_version={stamp}")
+    connection.execute(f"{_COOKIE}={stamp}")
+    with suppress(OSError):  # no file descriptor is free
+        connection.execute(sql.META_SET, (_SALT_KEY, _salt(Path(f"{file}-wal"))))
 
 
 def current_stamp(
     connection: sqlite3.Connection, file: Path, *, is_checkpointed: bool
 ) -> WalStamp | None:
     """Return the value for the lock file, or None if no file descriptor is free."""
-    cookie: int = connection.execute("PRAGMA schema_version").fetchone()[0]
+    (cookie,) = connection.execute(_COOKIE).fetchone()
+    (first_salt,) = connection.execute(_FIRST_SALT).fetchone()
     try:
-        earlier = None if is_checkpointed else _file_cookie(file)
-        return WalStamp(cookie, _salt(Path(f"{file}-wal")), earlier)
+        earlier = None if is_checkpointed else _read_file(file, _COOKIE)
+        return WalStamp(cookie, _salt(Path(f"{file}-wal")), earlier, first_salt)
     except (OSError, sqlite3.Error):
         return None
 
 
-def refuse_foreign_wal(path: str | os.PathLike[str]) -> None:
-    """Raise StoreCorrupt if the WAL beside a database is known to belong to another file."""
+def has_foreign_wal(path: str | os.PathLike[str]) -> bool:
+    """Return whether the WAL beside a database is known to belong to another file."""
     reserve_standard_descriptors()
     file = Path(os.path.realpath(path))
     wal = Path(f"{file}-wal")
     try:
         # A host that starts or stops between two reads can cause one false result.
-        is_foreign = _is_foreign(file, wal) and _is_foreign(file, wal)
+        return _is_foreign(file, wal) and _is_foreign(file, wal)
     except (OSError, sqlite3.Error):  # there is no WAL, or opening the database reports the cause
-        return
-    if is_foreign:
+        return False
+
+
+def refuse_foreign_wal(path: str | os.PathLike[str]) -> None:
+    """Raise StoreCorrupt if the WAL beside a database is known to belong to another file."""
+    if has_foreign_wal(path):
+        file = Path(os.path.realpath(path))
+        wal = Path(f"{file}-wal")
         raise StoreCorrupt(
             f"{wal} is the write-ahead log of another database file: {file.name} was replaced "
             "after the log was written",
@@ -189,35 +204,53 @@ def _is_foreign(file: Path, wal: Path) -> bool:
     has_record, stamp = recorded_stamp(file)
     if has_record and stamp is None:  # an earlier release, or a host that was starting
         return False
-    cookie = _file_cookie(file)
+    cookie = _read_file(file, _COOKIE)
     if not cookie or (stamp is not None and _follows(cookie, stamp.cookie)):
         return False
     logged = _logged_cookies(wal, (status.st_ino, status.st_size, status.st_mtime_ns))
     if stamp is not None and stamp.earlier is not None and cookie in {stamp.earlier, *logged}:
         return False  # a partial checkpoint can have copied any header in the WAL
     if stamp is not None and (
-        stamp.cookie in logged or 0 < (_salt(wal) - stamp.salt) % (1 << 32) < _RESETS
+        stamp.cookie in logged or 0 < _count_resets(stamp.salt, _salt(wal)) < _RESETS
     ):
-        return True
+        return not _has_continued_wal(file, cookie, stamp, logged)
     # The lock file does not describe this WAL. A host writes the header before it changes the
     # stamp, so the WAL has the stamp of its own file unless it has no header.
     is_stamped = bool(logged) and logged[0] >= _LOWEST_STAMP
     return is_stamped and not any(_follows(each, cookie) for each in logged)
 
 
+def _has_continued_wal(file: Path, cookie: int, stamp: WalStamp, logged: tuple[int, ...]) -> bool:
+    """Return whether a file's last host wrote to the WAL after the host of `stamp` had started.
+
+    The lock file is then older than the file and its WAL, or the file's cookie is damaged.
+    """
+    later = takewhile(lambda each: each != stamp.cookie, reversed(logged))
+    if any(_follows(each, cookie) for each in later):
+        return True
+    if 0 < cookie < _LOWEST_STAMP:  # a backup has the salt of its source
+        return False
+    started = _count_resets(stamp.first_salt, _read_file(file, _FIRST_SALT))
+    return started < _count_resets(stamp.first_salt, _salt(Path(f"{file}-wal")))
+
+
+def _count_resets(first_salt: int, salt: int) -> int:
+    return (salt - first_salt) % (1 << 32)
+
+
 def _follows(cookie: int, earlier: int) -> bool:
     return 0 <= cookie - earlier < _SCHEMA_CHANGES
 
 
-def _file_cookie(file: Path) -> int:
-    """Return the cookie in the file itself, or 0 if the file is empty.
+def _read_file(file: Path, query: str) -> int:
+    """Return a number from the file itself, without its WAL. An empty file has the cookie 0.
 
     Closing a descriptor of the file would drop this process's locks, which SQLite avoids.
     """
     uri = f"file:{quote(os.fsencode(file))}?mode=ro&immutable=1"
     with closing(sqlite3.connect(uri, uri=True)) as connection:
-        cookie: int = connection.execute("PRAGMA schema_version").fetchone()[0]
-    return cookie
+        number: int = connection.execute(query).fetchone()[0]
+    return number
 
 
 def _salt(wal: Path) -> int:

@@ -28,6 +28,7 @@ from embedq.storage.disk.files import (
     create_private,
     translate_os_error,
 )
+from embedq.storage.disk.wal import refuse_foreign_wal
 from embedq.storage.fileformat import Pages, decode_text
 from embedq.storage.salvage.image import Image, make_image
 from embedq.storage.salvage.rebuilder import Rebuilder
@@ -147,7 +148,7 @@ def salvage(
         InvalidOption: `source` does not exist, or `target` exists or cannot be created.
         NotAnEmbedqFile: `source` belongs to another application.
         SchemaTooNew: A newer version of embedq wrote `source`.
-        StoreCorrupt: No embedq data is readable.
+        StoreCorrupt: No embedq data is readable, or the -wal file belongs to another file.
         StoreFull: There is no space for the new file.
         StoreFailed: An I/O error occurred.
     """
@@ -157,6 +158,7 @@ def salvage(
     report = progress or (lambda _phase, _rows: None)
     now = to_ms((clock or SystemClock()).time())
     _check_paths(old, new)
+    refuse_foreign_wal(old)
     try:
         with ExitStack() as stack:
             copy = stack.enter_context(_temporary_file(new, ".image"))
