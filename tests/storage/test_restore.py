@@ -263,6 +263,18 @@ def test_backup_is_refused_if_a_reader_has_blocked_all_checkpoints(path, tmp_pat
         open_engine(path)
 
 
+def test_backup_is_refused_after_a_host_has_failed_to_open_the_damaged_file(path, tmp_path):
+    save_backup(path, tmp_path)
+    run_and_kill(path, f"queue.purge(); {ONE_PUT}")
+    os.truncate(path, 8192)
+    with pytest.raises(StoreCorrupt, match="malformed"):
+        open_engine(path)
+    assert Path(f"{path}-wal").stat().st_size
+    overwrite_file(tmp_path, path)
+    with pytest.raises(StoreCorrupt, match="log of another database file"):
+        open_engine(path)
+
+
 def count_messages(db):
     return db.execute("SELECT count(*) FROM msg").fetchone()[0]
 

@@ -255,15 +255,19 @@ class OwnerLock:
             )
 
     def abandon(self) -> None:
-        """Release the lock after a failed open. The next host still learns of an earlier crash."""
+        """Release the lock after a failed open.
+
+        The next host still learns of an earlier crash, and of the stamp of the WAL that it left.
+        """
         last = self._replaced
+        kept = ("pid", "boot_id", "version", "stamp")
         try:
             if not self.previous.clean:
                 with _owned.lock, self._translate_errors("write the lock file"):
                     self._rewrite(
                         {"boot_id": None}
                         if last is None
-                        else {"pid": last.pid, "boot_id": last.boot_id, "version": last.version}
+                        else {name: getattr(last, name) for name in kept}
                     )
         finally:
             self.release(clean=self.previous.clean)
