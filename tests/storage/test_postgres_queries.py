@@ -185,6 +185,10 @@ def arguments_of(engine):
     short_ids = [engine.ids.encode(seq)[-8:] for seq in (2, 3)]
     words = ["ok", "grüße", "50%_x", "outcome=retry", "valueerror", "absent", *short_ids]
     columns = {feed: (*scan.NUMBERS[feed], *scan.TEXTS[feed]) for feed in scan.SOURCES}
+    letters = [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)]
+    stored = [
+        row for id_ in queue_ids for row in read.ranges.messages_within(db, id_, [(0, 99)], 99)
+    ]
     # fmt: off
     return {
         "after": [0, 5], "before": [None, 9], "body_bytes": [None, 2], "bound": [0],
@@ -206,7 +210,8 @@ def arguments_of(engine):
         "queues": [queue_ids[:1], queue_ids],
         "wait": [each.id for each in waits],
         "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
-        "letter": [each for id_ in queue_ids for each in queries.dead(db, id_, 0, 9)],
+        "letter": letters, "family.row": [*stored, *letters], "seen": [{}],
+        "have_journals.table": ["msg", "dead"], "have_journals.seqs": [range(1, 99)],
         "message": [each for seq in seqs if (each := blockers.waiting_message(db, seq))],
         "record": jobs.schedules(db), "session": [None, *range(1, 6)],
         "statement": [statements.RANGE], "parameters": [(id_, 0, 99) for id_ in queue_ids],
@@ -260,6 +265,8 @@ def outcome(name, db, arguments):
     positional = ()
     if "parameters" in arguments:
         positional, arguments = (arguments["statement"], *arguments["parameters"]), {}
+    if "seen" in arguments:  # the function adds to it
+        arguments = arguments | {"seen": {}}
     try:
         result = FUNCTIONS[name](db, *positional, **arguments)
     except EmbedqError as error:
