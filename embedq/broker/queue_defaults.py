@@ -27,6 +27,8 @@ from embedq.storage.writer import Task
 
 #: The `QueuePolicy` fields whose defaults can be changed.
 SETTINGS: Final = frozenset({"max_crashes", "lease_ms", "dedup_window_ms"})
+#: A client that finds a restored database must also keep a queue's own `max_attempts`.
+_PINNABLE: Final = SETTINGS | {"max_attempts"}
 
 
 def load_defaults(store: Store) -> QueueDefaults:
@@ -58,7 +60,7 @@ def declare(engine: Core, name: str, changes: Mapping[str, object]) -> QueueStat
     """Like `declare_queue`, but also pin the given settings that equal their default."""
     is_applied = current_call.get().record is not None and name in engine.queues
     queue = declare_queue(engine, name, {} if is_applied else changes)
-    given = SETTINGS.intersection(changes)
+    given = _PINNABLE.intersection(changes)
     if any(engine.queue_defaults.applies(queue.id, queue.policy, each) for each in given):
         engine.writer.run(_UpdateTask(engine, {}, {queue.id: given}))
     return queue
@@ -82,7 +84,7 @@ class _UpdateTask(Task):
         old, pinned = self._engine.queue_defaults, {}
         self._ops: list[DeclareQueue] = []
         for queue in self._engine.queues.values():
-            own = {each for each in SETTINGS if not old.applies(queue.id, queue.policy, each)}
+            own = {each for each in _PINNABLE if not old.applies(queue.id, queue.policy, each)}
             own |= self._pins.get(queue.id, frozenset())
             if own:
                 pinned[queue.id] = frozenset(own)
