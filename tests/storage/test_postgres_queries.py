@@ -211,7 +211,7 @@ def arguments_of(engine):
         "wait": [each.id for each in waits],
         "window": [name for (name,) in db.execute("SELECT window FROM rate_usage")],
         "letter": letters, "family.row": [*stored, *letters], "seen": [{}],
-        "have_journals.table": ["msg", "dead"], "have_journals.seqs": [range(1, 99)],
+        "without_journals.table": ["msg", "dead"], "family.ids": [engine.ids],
         "message": [each for seq in seqs if (each := blockers.waiting_message(db, seq))],
         "record": jobs.schedules(db), "session": [None, *range(1, 6)],
         "statement": [statements.RANGE], "parameters": [(id_, 0, 99) for id_ in queue_ids],
