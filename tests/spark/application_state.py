@@ -3,10 +3,11 @@
 import sys
 from functools import cache, partial
 from pathlib import Path
+from threading import Event, Thread
 
 from embedq import Broker
 from embedq.spark import session
-from tests.spark.handlers import MODE, ZONE, declare, first_factories, setting, views
+from tests.spark.handlers import MODE, WAIT_S, ZONE, declare, first_factories, setting, views
 
 
 def count(name):
@@ -110,6 +111,52 @@ def check_settings_of_factories(broker, spark, _folder):
         assert [first(setting(MODE)), dynamic(setting(MODE))] == [mode, "dynamic"]
 
 
+def check_restored_settings(broker, spark, _folder):
+    """Restoring a value that a factory or a shared call has left does not spread it."""
+
+    def configured():
+        spark.conf.set(ZONE, "Poland")
+        return spark
+
+    def found(own):
+        return [own.conf.get(ZONE), own.conf.get("spark.shop", None)]
+
+    default, runs = spark.conf.get(ZONE), [declare(broker, configured, None)]
+    runs[0](found)
+    shared = declare(broker, configured)
+    shared(lambda _: spark.conf.set("spark.shop", "north"))
+    runs.append(declare(broker, session, None))
+    assert [run(found) for run in runs] == [["Poland", None], [default, None]]
+    spark.conf.set(ZONE, "Iran")
+    spark.conf.set("spark.shop", "south")
+    runs.append(declare(broker, partial(session), None))
+    assert [run(found) for run in runs] == [["Iran", "south"]] * 3
+    spark.conf.set(ZONE, "Poland")
+    spark.conf.set("spark.shop", "north")
+    assert [run(found) for run in runs] == [["Poland", None], [default, None], [default, None]]
+
+
+def check_change_during_a_factory(broker, spark, _folder):
+    """The application's change counts, even if a running factory names the same setting."""
+    has_session, has_changed = Event(), Event()
+
+    def slow():
+        made = session(**{ZONE: "Poland"})
+        has_session.set()
+        has_changed.wait(WAIT_S)
+        return made
+
+    def change():
+        has_session.wait(WAIT_S)
+        spark.conf.set(ZONE, "Iran")
+        has_changed.set()
+
+    run = declare(broker, session, None)
+    run(views)
+    Thread(target=change).start()
+    assert [declare(broker, slow, None)(setting(ZONE)), run(setting(ZONE))] == ["Poland", "Iran"]
+
+
 def check_cached_copy(broker, _spark, _folder):
     get_spark = cache(partial(session, **{ZONE: "Poland"}))
     run = declare(broker, get_spark, None)
@@ -135,6 +182,24 @@ def check_database(broker, spark, folder):
     finally:
         spark.sql("USE default")
         spark.sql("DROP DATABASE north CASCADE")
+
+
+def check_dropped_database(broker, spark, folder):
+    """A test can drop its database without selecting another."""
+    run, create = (
+        declare(broker, session, None),
+        f"CREATE DATABASE south LOCATION '{folder / 'south'}'",
+    )
+    run(views)
+    try:
+        for statement in (create, "USE south", "DROP DATABASE south"):
+            spark.sql(statement)
+        assert run(value("current_database()")) == "default"
+        spark.sql(create)
+        assert run(value("current_database()")) == "south"
+    finally:
+        spark.sql("USE default")
+        spark.sql("DROP DATABASE IF EXISTS south")
 
 
 CHECKS = [each for name, each in list(globals().items()) if name.startswith("check_")]

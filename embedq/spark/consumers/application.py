@@ -23,6 +23,10 @@ class Application:
         self.session = session
         #: The latest value that the application has given to each setting. It is never mutated.
         self.changes: state.Settings = {}
+        #: The settings that it has changed and set back, with their values. It is never mutated.
+        self._restored: state.Settings = {}
+        #: For each changed setting, the value that the application found, and `changes` back then.
+        self._found: dict[str, tuple[str | None, state.Settings]] = {}
         self._known: state.Settings = state.read_settings(session)
         self._pauses = 0
         self._lock = new_rlock()
@@ -47,14 +51,28 @@ class Application:
             self._ignore(configured)
         return True
 
-    def observe(self) -> state.Settings:
-        """Update and return `changes`."""
+    def observe(self) -> tuple[state.Settings, state.Settings]:
+        """Update and return `changes`, and the settings that the application has only restored."""
         with self._lock:
             if not self._pauses and is_alive(self.session):
                 now = state.read_settings(self.session)
-                self.changes = {**self.changes, **state.changed_settings(now, self._known)}
+                for key, before in state.changed_settings(self._known, now).items():
+                    self._record(key, before, now.get(key))
                 self._known = now
-            return self.changes
+            return self.changes, self._restored
+
+    def _record(self, key: str, before: str | None, value: str | None) -> None:
+        """Record a change. Restoring a value that other code has left does not choose it."""
+        found, earlier = self._found.setdefault(key, (before, self.changes))
+        changes, restored = {**self.changes, key: value}, dict(self._restored)
+        restored.pop(key, None)
+        if value == found:
+            del self._found[key]
+            if key in earlier:
+                changes[key] = earlier[key]
+            else:
+                restored[key] = changes.pop(key)
+        self.changes, self._restored = changes, restored
 
     def pause(self) -> None:
         """Stop observing, because a factory or a shared call can change the session."""
@@ -77,4 +95,6 @@ class Application:
     def _ignore(self, keys: Iterable[str]) -> None:
         if (ignored := set(keys)) and is_alive(self.session):
             now = state.read_settings(self.session)
+            for key in ignored & state.changed_settings(self._known, now).keys():
+                self._found.pop(key, None)
             self._known = {**self._known, **{key: now.get(key) for key in ignored}}

@@ -94,9 +94,9 @@ class FactoryCall(Scope):
         return self._record.overwrites_dynamically
 
     @property
-    def fixed_settings(self) -> set[str]:
-        """After `finish`, the settings that later changes of the application do not affect."""
-        return self._record.fixed
+    def record(self) -> FactoryRecord:
+        """What the factory has requested. It is complete after `finish`."""
+        return self._record
 
     @contextmanager
     def pausing_applications(self) -> Iterator[None]:
@@ -104,7 +104,10 @@ class FactoryCall(Scope):
 
         def resume(shared: SharedSession) -> None:
             record = self._record
-            shared.application.resume({*record.options, *record.assigned, *record.settings})
+            keys = set(record.assigned)
+            if shared.session == self.session or any(x is record for x in shared.factories):
+                keys |= {*record.options, *record.settings}
+            shared.application.resume(keys)
 
         existing = list(_shared)
         with ExitStack() as stack:

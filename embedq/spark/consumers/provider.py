@@ -96,7 +96,7 @@ class SessionProvider:
                 hint='upgrade PySpark and the server, or pass spark_session="shared" to let the '
                 "calls share their views and settings",
             )
-        return Template(shared, call.fixed_settings)
+        return Template(shared, call.record)
 
     def _call_factory(
         self, call: FactoryCall, providers: list[SessionProvider], handler: str

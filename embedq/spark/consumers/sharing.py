@@ -292,10 +292,10 @@ class SharedSession:
 class Template(SharedSession):
     """The session from which the runs of one isolated handler are copied."""
 
-    def __init__(self, parent: SharedSession, fixed: Collection[str]) -> None:
-        """Copy the session of a factory. The `fixed` settings do not follow the root."""
+    def __init__(self, parent: SharedSession, factory: FactoryRecord) -> None:
+        """Copy the session of a factory. Its `fixed` settings do not follow the root."""
         super().__init__(state.template(parent.session), parent, is_isolated=True)
-        self._fixed = fixed
+        self._factory = factory
         self._applied: dict[SharedSession, state.Settings] = {}
         self._database = state.read_database(self.session)
         self._set_definitions(self._copied or {})
@@ -319,12 +319,26 @@ class Template(SharedSession):
             yield session
 
     def _follow_settings(self) -> None:
+        from pyspark.errors import AnalysisException  # noqa: PLC0415
+
         for each in self._watched:
-            changes, fixed = each.application.observe(), self._fixed if each is self.root else ()
-            if pending := changes.items() - self._applied.get(each, {}).items():
-                values = {key: value for key, value in pending if key not in fixed}
-                state.write_settings(self.session, values)
-                self._applied[each], self._database = changes, state.read_database(self.session)
+            wanted = self._wanted_settings(each)
+            if pending := dict(wanted.items() - self._applied.get(each, {}).items()):
+                try:
+                    state.write_settings(self.session, pending)
+                except (
+                    AnalysisException
+                ):  # the database has been dropped, and can be created again
+                    wanted.pop(state.DATABASE, None)
+                self._applied[each], self._database = wanted, state.read_database(self.session)
+
+    def _wanted_settings(self, source: SharedSession) -> dict[str, str | None]:
+        """Return the values of the settings that the application has ever changed in a session."""
+        changes, restored = source.application.observe()
+        unchanged = {**restored, **source.originals, **self._factory.settings}
+        wanted = {key: unchanged[key] for key in restored} | dict(changes)
+        fixed = self._factory.fixed if source is self.root else ()
+        return {key: value for key, value in wanted.items() if key not in fixed}
 
     def _update_definitions(
         self, before: Definitions, now: Definitions, ignored: Collection[tuple[Key, Definition]]
