@@ -433,14 +433,14 @@ def send(location, retries=3, option=""):
     [
         (3, "", {}, 1, 1),
         (3, "", {}, 7, 7),
-        (3, "", {}, None, 4),
-        (3, "", {"retry": NO_LIMIT}, None, 4),
-        (3, "", {"max_attempts": 5}, None, 5),
+        (3, "", {}, None, 5),
+        (3, "", {"retry": NO_LIMIT}, None, 5),
+        (3, "", {"max_attempts": 6}, None, 6),
         (2, "", {"max_attempts": 5}, 1, 3),
         (3, "&retries=3", {}, 1, 4),
     ],
 )
-def test_default_retry_byte_applies_only_without_another_limit(
+def test_default_retry_byte_selects_the_limit_of_the_application(
     database, byte, option, queue, consumer, expected
 ):
     send(database, byte, option)
@@ -449,15 +449,15 @@ def test_default_retry_byte_applies_only_without_another_limit(
 
 
 @pytest.mark.slow
-def test_default_retry_byte_ends_an_interrupted_fourth_attempt(path):
+def test_default_retry_byte_ends_an_interrupted_last_attempt(path):
     send(path)
     program = (
         "import os, embedq; queue = embedq.Broker('q.db').queue('q'); "
-        "[queue.get().nack(delay=0) for _ in range(3)]; queue.get(); os._exit(0)"
+        "[queue.get().nack(delay=0) for _ in range(4)]; queue.get(); os._exit(0)"
     )
     subprocess.run([sys.executable, "-c", program], cwd=path.parent, check=True, timeout=TIMEOUT_S)
     with worker(path, None) as broker:
-        assert attempts(broker, lambda: None) == 4
+        assert attempts(broker, lambda: None) == 5
 
 
 declared = declare_in_worker()
