@@ -10,9 +10,7 @@ import msgspec
 
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS, Limits
-from embedq.message import (
-    Draft,
-)
+from embedq.message import Draft
 from embedq.storage.rows import Row
 
 _encode_headers = msgspec.msgpack.Encoder().encode
