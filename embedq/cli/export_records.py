@@ -66,6 +66,7 @@ def parse_record(
     id_, queue = _required(fields, "id", str), replacement or _required(fields, "queue", str)
     check_queue_name(queue)
     body, headers = _body(fields), _headers(fields)
+    available_at = _time(fields, "available_at", now)
     is_dead = bool(fields.get("reason") or fields.get("died_at"))
     group = _optional(fields, "group", str) if is_dead else None
     message = draft(
@@ -73,7 +74,7 @@ def parse_record(
         _kind(fields),
         headers,
         priority=_optional(fields, "priority", int) or 0,
-        available_at_ms=_time(fields, "available_at", now),
+        available_at_ms=available_at,
         expires_at_ms=_time(fields, "expires_at", now),
         dedup_key=_key(scope, id_, is_dead, group, body),
         dedup_window_ms=DEDUP_WINDOW_MS,
@@ -83,7 +84,8 @@ def parse_record(
     is_job = _optional(fields, "is_job", bool)
     is_job = _is_call(body) if is_job is None else is_job
     settled = bool(_optional(fields, "settled", bool))
-    journal, relatives = _journal(fields) if is_job and not settled else (None, [])
+    is_due = available_at is None or available_at <= now
+    journal, relatives = _journal(fields, is_due=is_due) if is_job and not settled else (None, [])
     return Record(
         id_,
         queue,
@@ -99,10 +101,16 @@ def parse_record(
     )
 
 
-def _journal(fields: Mapping[str, Any]) -> tuple[Journal | None, list[dict[str, Any]]]:
-    """Return the journal of a job, and the fields of its relatives."""
+def _journal(
+    fields: Mapping[str, Any], *, is_due: bool
+) -> tuple[Journal | None, list[dict[str, Any]]]:
+    """Return the journal of a job, and the fields of its relatives.
+
+    In a file without journals, only a due time in the future shows that a job has not started.
+    A dead letter can have 0 attempts although it has finished steps, if it expired in a wait.
+    """
     if "journal" not in fields:
-        return LOST_JOURNAL, []
+        return LOST_JOURNAL if is_due else None, []
     value = fields["journal"]
     try:
         if isinstance(value, str):

@@ -277,6 +277,7 @@ broker = Broker("q.db")
 @broker.job(name="add")
 def add(a: int): ...
 add.using(delay="1h", priority=2).enqueue(1)
+add.enqueue(2)
 queue = broker.queue("q")
 queue.put_many([b"dead", b"\\xff", "=text"])
 queue.get().reject("no")
@@ -297,6 +298,8 @@ for suffix in ("jsonl", "csv", "sqlite"):
         target.ok("import", f"dead.{suffix}")
         changed = ["put_at", "journal"]
         assert records(target, without=changed) == records(embedq, without=changed)
-        assert records(target, "add")[0]["journal"]["state"]["code"] == {"is_journal_lost": True}
+        delayed, due = (each["journal"] for each in records(target, "add"))
+        assert delayed is None
+        assert due["state"]["code"] == {"is_journal_lost": True}
         assert records(target, "--dead") == records(embedq, "--dead")
-        assert [job["name"] for job in target.json("jobs", "list")["jobs"]] == ["add"]
+        assert [job["name"] for job in target.json("jobs", "list")["jobs"]] == ["add", "add"]

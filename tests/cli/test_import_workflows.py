@@ -352,6 +352,31 @@ def test_job_of_an_export_without_journals_is_refused_at_its_first_step(database
     assert shop.effects["pick slow"] == 2
 
 
+def test_job_that_is_not_yet_due_in_an_export_without_journals_runs_its_steps(files, shop):
+    source, target = files
+    with shop.open(source):
+        shop.pack.using(delay="1h").enqueue("quick")
+    rewrite(source, lambda record: record.pop("journal"))
+    target.ok("import", "out.jsonl")
+    with shop.open(target) as broker:
+        job = newest(broker, "pack")
+        job.run_now()
+        assert job.result(60) == "quick"
+    assert shop.effects["pick quick"] == 1
+
+
+def test_delayed_job_that_has_started_is_refused_without_its_journal(files, shop):
+    source, target = files
+    with shop.open(source) as broker:
+        shop.pack.using(delay="1h").enqueue("slow").run_now()
+        wait_until(lambda: states(broker) == ["suspended"])
+    rewrite(source, lambda record: record.pop("journal"))
+    target.ok("import", "out.jsonl")
+    with shop.open(target) as broker, pytest.raises(JobFailed, match="no journals"):
+        newest(broker, "pack").result(60)
+    assert shop.effects["pick slow"] == 1
+
+
 def test_job_without_steps_of_an_export_without_journals_runs(files):
     source, target = files
 
