@@ -263,6 +263,20 @@ def test_backup_is_refused_if_a_reader_has_blocked_all_checkpoints(path, tmp_pat
         open_engine(path)
 
 
+def test_openers_do_not_parse_the_wal_while_a_reader_blocks_all_checkpoints(path, monkeypatch):
+    put(path)
+    monkeypatch.setattr(
+        "embedq.storage.fileformat.read_wal", lambda _: pytest.fail("the whole WAL was parsed")
+    )
+    with closing(open_reader(str(path))) as blocker:
+        blocker.execute("BEGIN")
+        count_messages(blocker)
+        run_and_kill(path, ONE_PUT)
+        with closing(open_reader(str(path))) as reader:
+            assert count_messages(reader) == 2
+        assert length(path) == 2
+
+
 def test_backup_is_refused_after_a_host_has_failed_to_open_the_damaged_file(path, tmp_path):
     save_backup(path, tmp_path)
     run_and_kill(path, f"queue.purge(); {ONE_PUT}")

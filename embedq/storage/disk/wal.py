@@ -205,10 +205,12 @@ def _is_foreign(file: Path, wal: Path) -> bool:
     if has_record and stamp is None:  # an earlier release, or a host that was starting
         return False
     cookie = _read_file(file, _COOKIE)
-    if not cookie or (stamp is not None and _follows(cookie, stamp.cookie)):
+    earlier = None if stamp is None else stamp.earlier
+    # These cases must not parse the WAL, which grows while a reader blocks checkpoints.
+    if not cookie or cookie == earlier or (stamp is not None and _follows(cookie, stamp.cookie)):
         return False
     logged = _logged_cookies(wal, (status.st_ino, status.st_size, status.st_mtime_ns))
-    if stamp is not None and stamp.earlier is not None and cookie in {stamp.earlier, *logged}:
+    if earlier is not None and cookie in logged:
         return False  # a partial checkpoint can have copied any header in the WAL
     if stamp is not None and (
         stamp.cookie in logged or 0 < _count_resets(stamp.salt, _salt(wal)) < _RESETS
