@@ -23,7 +23,7 @@ from embedq.net.queues import QueueCreator, QueueResolver
 from embedq.net.stream import MAX_READ_BYTES
 from embedq.net.tcp_acks import TcpAcks, wait_for_recent
 from embedq.net.timers import Timers
-from embedq.platform.sockets import MAX_LOOP_SOCKETS, SELECTOR_LOOP
+from embedq.platform.sockets import MAX_LOOP_SOCKETS
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.disk import descriptors
 from embedq.support.executors import add_fallback_executor
@@ -135,7 +135,9 @@ class Network:
 
     def _run(self) -> None:
         try:
-            with asyncio.Runner(loop_factory=SELECTOR_LOOP) as runner:
+            # The application's loop policy does not apply. A server of uvloop cannot stop
+            # accepting, so clients that must wait in the backlog would be refused.
+            with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
                 self._set_up(runner.get_loop())
                 self._run_loop()
         except BaseException as error:

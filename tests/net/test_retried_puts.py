@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import threading
 from contextlib import closing
@@ -138,9 +139,20 @@ def test_phpmq_publish_survives_an_operation_that_fails_in_an_outage(
         wait_until(lambda: [each.body for each in queue.peek(2)] == [b"new"])
 
 
+class UnpausableLoop(asyncio.SelectorEventLoop):
+    """Like uvloop, it keeps accepting connections after `remove_reader`."""
+
+    def remove_reader(self, fd):
+        return False
+
+
 @needs_reset
 @pytest.mark.slow
-def test_sender_beyond_the_connection_limit_waits_until_puts_are_stored(broker, dialect, caplog):
+@pytest.mark.parametrize("default_loop", [asyncio.SelectorEventLoop, UnpausableLoop])
+def test_sender_beyond_the_connection_limit_waits_until_puts_are_stored(
+    broker, dialect, caplog, default_loop, monkeypatch
+):
+    monkeypatch.setattr("asyncio.events.new_event_loop", default_loop)
     queue = broker.queue("q", bytes, max_length=1)
     queue.put(b"first")
     listener = broker.listen(dialect.url, limits=NetLimits(connections=1))
