@@ -9,7 +9,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from embedq.platform.types import Poller, PollSet
 
@@ -28,8 +28,6 @@ MAX_LOOP_SOCKETS: Final[int] = sys.maxsize
 HAS_UNIX_SOCKETS: Final[bool] = True
 #: Whether `unacknowledged_bytes` can read the send queue of a TCP socket.
 REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
-
-_T = TypeVar("_T")
 
 #: Linux `struct ucred`: pid, uid, gid.
 _CREDENTIALS: Final = struct.Struct("3i")
@@ -129,31 +127,23 @@ def end_segment(fd: int, data: bytes) -> int:
     """
     if sys.platform != "linux":
         return 0
+    # This class is not replaced by gevent, and with this type it ignores `setdefaulttimeout`.
+    sock = socket.SocketType(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
     try:
-        return _call_on_descriptor(fd, lambda sock: sock.send(data, socket.MSG_EOR))
+        return sock.send(data, socket.MSG_EOR)
     except OSError:
         return 0
+    finally:
+        sock.detach()
 
 
 def is_disconnected(sock: socket.socket) -> bool:
     """Return whether a TCP connection is over, without consuming its error."""
     try:
-        # The sockets of uvloop cache the peer's address.
-        _call_on_descriptor(sock.fileno(), socket.SocketType.getpeername)
+        sock.getpeername()
     except OSError:
         return True
     return False
-
-
-def _call_on_descriptor(fd: int, call: Callable[[socket.SocketType], _T]) -> _T:
-    """Pass `call` a socket for a non-blocking descriptor, and leave the descriptor open."""
-    # This class is not replaced by gevent, and with this type it ignores `setdefaulttimeout`.
-    kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
-    sock = socket.SocketType(type=kind, fileno=fd)
-    try:
-        return call(sock)
-    finally:
-        sock.detach()
 
 
 def unacknowledged_bytes(
