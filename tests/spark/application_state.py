@@ -194,7 +194,8 @@ def check_dropped_database(broker, spark, folder):
     try:
         for statement in (create, "USE south", "DROP DATABASE south"):
             spark.sql(statement)
-        assert run(value("current_database()")) == "default"
+        spark.conf.set(ZONE, "Iran")
+        assert [run(setting(ZONE)), run(value("current_database()"))] == ["Iran", "default"]
         spark.sql(create)
         assert run(value("current_database()")) == "south"
     finally:

@@ -326,9 +326,8 @@ class Template(SharedSession):
             if pending := dict(wanted.items() - self._applied.get(each, {}).items()):
                 try:
                     state.write_settings(self.session, pending)
-                except (
-                    AnalysisException
-                ):  # the database has been dropped, and can be created again
+                except AnalysisException:
+                    # The database has been dropped. The next run tries to select it again.
                     wanted.pop(state.DATABASE, None)
                 self._applied[each], self._database = wanted, state.read_database(self.session)
 
