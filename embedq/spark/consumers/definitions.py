@@ -1,4 +1,4 @@
-"""Read, copy and restore the temporary views, functions and data sources of a session."""
+"""Read, copy and restore the temporary views, functions, data sources and variables of a session."""
 
 # ruff: noqa: ANN401, SLF001
 
@@ -16,11 +16,12 @@ from embedq.spark.sessions import is_connect
 
 _REGISTRIES: Final = ("functionRegistry", "tableFunctionRegistry")
 _DATA_SOURCES: Final = "dataSourceManager"
+_VARIABLE: Final = "variable"
 
 
 @dataclass(frozen=True)
 class Definition:
-    """A view, function or data source. Its methods take any session of the same context."""
+    """A view, function, data source or SQL variable. Its methods take any session of a context."""
 
     #: Differs after a replacement.
     identity: int
@@ -56,11 +57,29 @@ def read_definitions(session: Any) -> dict[Key, Definition]:
             found[VIEW, name] = view
     for kind in _REGISTRIES:
         found |= _read_functions(session, kind)
-    if hasattr(type(session), "dataSource"):  # Spark 3.5 has no Python data sources
+    if _is_spark_4(session):
         manager = _registry(session, _DATA_SOURCES)
         for name, source in private_field(manager, "runtimeDataSourceBuilders").items():
             found[_DATA_SOURCES, name] = _data_source(session, name, source)
+        variables = _variables(session).clone()
+        for name in filter(None, variables.keys().mkString("\0").split("\0")):
+            found[_VARIABLE, name] = _variable(session, name, variables.apply(name))
     return found
+
+
+def copy_variables(source: Any, target: Any) -> None:
+    """Copy the SQL variables of a classic session, which `cloneSession` omits."""
+    if _is_spark_4(source):
+        _variables(target).addAll(_variables(source))
+
+
+def _is_spark_4(session: Any) -> bool:
+    """Return whether a session has Python data sources and SQL variables, unlike Spark 3.5."""
+    return hasattr(type(session), "dataSource")
+
+
+def _variables(session: Any) -> Any:
+    return private_field(_registry(session, "catalogManager").tempVariableManager(), "variables")
 
 
 def _read_functions(session: Any, kind: str) -> Definitions:
@@ -163,6 +182,14 @@ def _data_source(session: Any, name: str, source: Any) -> Definition:
         identity(session, source),
         lambda target: _registry(target, _DATA_SOURCES).registerDataSource(name, source),
         lambda _target: None,  # Spark cannot remove one
+    )
+
+
+def _variable(session: Any, name: str, variable: Any) -> Definition:
+    return Definition(
+        identity(session, variable),  # an assignment replaces the object
+        lambda target: _variables(target).update(name, variable),
+        lambda target: _variables(target).remove(name),
     )
 
 

@@ -18,7 +18,12 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary, WeakSet
 
 from embedq.spark import settings
-from embedq.spark.consumers.definitions import Definitions, private_field, read_definitions
+from embedq.spark.consumers.definitions import (
+    Definitions,
+    copy_variables,
+    private_field,
+    read_definitions,
+)
 from embedq.spark.consumers.journal import JOURNALS, journal_of
 from embedq.spark.sessions import copy_session, is_connect
 
@@ -165,6 +170,7 @@ def copy(session: Any, database: Settings | None = None) -> SparkSession:
     """
     if not is_connect(session):
         copied = copy_session(session)
+        copy_variables(session, copied)
     elif can_copy(session):
         journal = journal_of(session).copy()
         copied = session.cloneSession()
