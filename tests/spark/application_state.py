@@ -112,7 +112,7 @@ def check_settings_of_factories(broker, spark, _folder):
 
 
 def check_restored_settings(broker, spark, _folder):
-    """Restoring a value that a factory or a shared call has left does not spread it."""
+    """Restoring a value that a factory has left does not spread it."""
 
     def configured():
         spark.conf.set(ZONE, "Poland")
@@ -123,8 +123,6 @@ def check_restored_settings(broker, spark, _folder):
 
     default, runs = spark.conf.get(ZONE), [declare(broker, configured, None)]
     runs[0](found)
-    shared = declare(broker, configured)
-    shared(lambda _: spark.conf.set("spark.shop", "north"))
     runs.append(declare(broker, session, None))
     assert [run(found) for run in runs] == [["Poland", None], [default, None]]
     spark.conf.set(ZONE, "Iran")
@@ -132,8 +130,18 @@ def check_restored_settings(broker, spark, _folder):
     runs.append(declare(broker, partial(session), None))
     assert [run(found) for run in runs] == [["Iran", "south"]] * 3
     spark.conf.set(ZONE, "Poland")
-    spark.conf.set("spark.shop", "north")
+    spark.conf.unset("spark.shop")
     assert [run(found) for run in runs] == [["Poland", None], [default, None], [default, None]]
+
+
+def check_value_of_a_shared_call(broker, spark, _folder):
+    """The application can choose a value that a shared call has also used."""
+    run = declare(broker, session, None)
+    run(views)
+    declare(broker, lambda: spark)(lambda own: own.conf.set(ZONE, "Poland"))
+    for zone in ("Iran", "Poland"):
+        spark.conf.set(ZONE, zone)
+        assert run(setting(ZONE)) == zone
 
 
 def check_change_during_a_factory(broker, spark, _folder):

@@ -62,7 +62,7 @@ class Application:
             return self.changes, self._restored
 
     def _record(self, key: str, before: str | None, value: str | None) -> None:
-        """Record a change. Restoring a value that other code has left does not choose it."""
+        """Record a change. Restoring a value that a factory has left does not choose it."""
         found, earlier = self._found.setdefault(key, (before, self.changes))
         changes, restored = {**self.changes, key: value}, dict(self._restored)
         restored.pop(key, None)
@@ -81,10 +81,18 @@ class Application:
             self._pauses += 1
 
     def resume(self, changed: Iterable[str]) -> None:
-        """End a pause, during which other code than the application has `changed` settings."""
+        """End a pause, during which a factory has `changed` settings."""
         with self._lock:
             self._pauses -= 1
             self._ignore(changed)
+
+    def resume_after_calls(self, left: state.Settings) -> None:
+        """End a pause for shared calls. The application can still choose the values they `left`."""
+        with self._lock:
+            self._pauses -= 1
+            for key in left:
+                self._found.setdefault(key, (self._known.get(key), self.changes))
+            self._known = {**self._known, **left}
 
     def restart(self) -> None:
         """Treat all changes since the last observation as those of other code."""

@@ -279,12 +279,12 @@ class SharedSession:
             self._common = found
 
     def _record_changes(self, period: _Period) -> None:
-        changes: dict[str, str | None] = {}
+        left: state.Settings = {}
         try:
-            changes = state.changed_settings(period.settings, state.read_settings(self.session))
+            left = state.changed_settings(state.read_settings(self.session), period.settings)
         finally:
-            self.application.resume(changes)
-        self.originals = changes | self.originals
+            self.application.resume_after_calls(left)
+        self.originals = {key: period.settings.get(key) for key in left} | self.originals
         if (before := period.definitions) is not None:
             self._handler_changes.record(before, read_definitions(self.session))
 
