@@ -7,6 +7,7 @@ from threading import Event, Thread
 
 from embedq import Broker
 from embedq.spark import session
+from embedq.spark.sessions import is_connect
 from tests.spark.handlers import MODE, WAIT_S, ZONE, declare, first_factories, setting, views
 
 
@@ -136,12 +137,75 @@ def check_restored_settings(broker, spark, _folder):
 
 def check_value_of_a_shared_call(broker, spark, _folder):
     """The application can choose a value that a shared call has also used."""
-    run = declare(broker, session, None)
+    run, default = declare(broker, session, None), spark.conf.get(ZONE)
     run(views)
+    spark.conf.set(ZONE, "Japan")
     declare(broker, lambda: spark)(lambda own: own.conf.set(ZONE, "Poland"))
-    for zone in ("Iran", "Poland"):
+    for zone in ("Iran", "Poland", default):
         spark.conf.set(ZONE, zone)
         assert run(setting(ZONE)) == zone
+
+
+def check_changes_during_a_shared_call(broker, spark, _folder):
+    has_begun, may_end = Event(), Event()
+
+    def slow(own):
+        own.conf.set("spark.shop", "north")
+        own.range(1).createTempView("scratch")
+        has_begun.set()
+        may_end.wait(WAIT_S)
+
+    def found(own):
+        settings = [own.conf.get(key, None) for key in (ZONE, MODE, "spark.shop")]
+        return [settings, {name: count(name)(own) for name in views(own)}]
+
+    for name in ("rates", "obsolete"):
+        spark.range(1).createTempView(name)
+    run = declare(broker, session, None)
+    run(views)
+    call = Thread(target=declare(broker, lambda: spark), args=[slow])
+    call.start()
+    expected = [["Iran", "dynamic", None], {"rates": 2, "fees": 3}]
+    try:
+        assert has_begun.wait(WAIT_S)
+        spark.conf.set(ZONE, "Iran")
+        spark.sql(f"SET {MODE} = dynamic")
+        spark.range(2).createOrReplaceTempView("Rates")
+        spark.sql("CREATE TEMPORARY VIEW fees AS SELECT * FROM range(3)")
+        spark.catalog.dropTempView("obsolete")
+        assert run(found) == expected
+    finally:
+        may_end.set()
+        call.join(WAIT_S)
+    assert run(found) == declare(broker, partial(session), None)(found) == expected
+
+
+def check_restoration_during_a_shared_call(broker, spark, folder):
+    def found(own):
+        return [own.conf.get("spark.shop", None), own.catalog.currentDatabase()]
+
+    has_begun, may_end = Event(), Event()
+    run, shared = declare(broker, session, None), declare(broker, lambda: spark)
+    run(views)
+    spark.sql(f"CREATE DATABASE west LOCATION '{folder / 'west'}'")
+    spark.sql("USE west")
+    spark.conf.set("spark.shop", "west")
+    call = Thread(target=shared, args=[lambda _: has_begun.set() or may_end.wait(WAIT_S)])
+    call.start()
+    try:
+        assert has_begun.wait(WAIT_S)
+        assert run(found) == ["west", "west"]
+        spark.catalog.setCurrentDatabase("default")
+        if is_connect(spark):  # `conf.unset()` counts as the call's
+            spark.sql("RESET spark.shop")
+        else:
+            spark.conf.unset("spark.shop")
+    finally:
+        may_end.set()
+        call.join(WAIT_S)
+        spark.sql("USE default")
+        spark.sql("DROP DATABASE west")
+    assert run(found) == [None, "default"]
 
 
 def check_change_during_a_factory(broker, spark, _folder):

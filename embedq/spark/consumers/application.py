@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class Application:
     """Watches the settings of one session.
 
-    A change belongs to the application unless it happens between `pause` and `resume`.
+    A change between `pause` and `resume` belongs to other code, unless it is passed to `assign`.
     """
 
     def __init__(self, session: SparkSession) -> None:
@@ -27,6 +27,8 @@ class Application:
         self._restored: state.Settings = {}
         #: For each changed setting, the value that the application found, and `changes` back then.
         self._found: dict[str, tuple[str | None, state.Settings]] = {}
+        #: The settings that shared calls have changed. Any later value is the application's choice.
+        self._left_by_calls: set[str] = set()
         self._known: state.Settings = state.read_settings(session)
         self._pauses = 0
         self._lock = new_rlock()
@@ -61,12 +63,18 @@ class Application:
                 self._known = now
             return self.changes, self._restored
 
+    def assign(self, key: str, value: str | None) -> None:
+        """Record a change that is known to be the application's, even during a pause."""
+        with self._lock:
+            self._record(key, self._known.get(key), value)
+            self._known = {**self._known, key: value}
+
     def _record(self, key: str, before: str | None, value: str | None) -> None:
         """Record a change. Restoring a value that a factory has left does not choose it."""
         found, earlier = self._found.setdefault(key, (before, self.changes))
         changes, restored = {**self.changes, key: value}, dict(self._restored)
         restored.pop(key, None)
-        if value == found:
+        if value == found and key not in self._left_by_calls:
             del self._found[key]
             if key in earlier:
                 changes[key] = earlier[key]
@@ -90,8 +98,7 @@ class Application:
         """End a pause for shared calls. The application can still choose the values they `left`."""
         with self._lock:
             self._pauses -= 1
-            for key in left:
-                self._found.setdefault(key, (self._known.get(key), self.changes))
+            self._left_by_calls.update(left)
             self._known = {**self._known, **left}
 
     def restart(self) -> None:

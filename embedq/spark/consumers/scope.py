@@ -30,9 +30,11 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
-from embedq.spark.consumers import global_objects, recording, state
+from embedq.spark.consumers import global_objects, recording, state, subjects
 from embedq.spark.consumers.commands import Command, classify_connect, classify_jvm, classify_sql
 from embedq.spark.consumers.fence import WriteFence
+from embedq.spark.consumers.journal import Key
+from embedq.spark.consumers.sharing import WITH_CALLS
 from embedq.spark.consumers.wrapping import wrap
 from embedq.spark.sessions import is_alive, is_connect
 from embedq.support.imports import imported_module
@@ -317,6 +319,19 @@ def _send_checked(
         _thread.is_checked = False
 
 
+def _send_attributed(send: Callable[[], Any], find_subject: Callable[[], Key | None]) -> Any:
+    """Send a command. Outside calls, keep its change from counting as that of a shared call."""
+    if not WITH_CALLS or _python_scope() is not None:
+        return send()
+    if (subject := find_subject()) is None or current_scope() is not None:
+        return send()
+    with outside_calls(), ExitStack() as stack:  # inspecting a session is not a use of it
+        for reference in WITH_CALLS.valuerefs():
+            if (shared := reference()) is not None:
+                stack.enter_context(shared.attributing(subject))
+        return send()
+
+
 def _send_command(
     original: Callable[..., Any], client: Any, /, command: str, *args: Any, **named: Any
 ) -> Any:
@@ -324,16 +339,22 @@ def _send_command(
         _thread.label = None
         label()
     send = functools.partial(original, client, command, *args, **named)
+    send = functools.partial(_send_attributed, send, lambda: subjects.of_jvm_call(command))
     return _send_checked(send, lambda: classify_jvm(client, command))
 
 
 def _execute_command(
     original: Callable[..., Any], client: Any, /, command: Any, *args: Any, **named: Any
 ) -> Any:
-    send = functools.partial(original, client, command, *args, **named)
-    result = _send_checked(send, lambda: classify_connect(client, command, "command_type"))
-    recording.record(client, command)
-    return result
+    def execute() -> Any:
+        result = original(client, command, *args, **named)
+        recording.record(client, command)
+        return result
+
+    def send() -> Any:
+        return _send_attributed(execute, lambda: subjects.of_connect_command(command))
+
+    return _send_checked(send, lambda: classify_connect(client, command, "command_type"))
 
 
 def _execute(original: Callable[..., None], client: Any, request: Any) -> None:
@@ -346,8 +367,10 @@ def _to_table(
     original: Callable[..., Any], client: Any, /, plan: Any, *args: Any, **named: Any
 ) -> Any:
     """Check a call such as `catalog.dropTable()`, which Connect sends as a query."""
+    request = plan.root.catalog
     send = functools.partial(original, client, plan, *args, **named)
-    return _send_checked(send, lambda: classify_connect(client, plan.root.catalog, "cat_type"))
+    send = functools.partial(_send_attributed, send, lambda: subjects.of_connect_catalog(request))
+    return _send_checked(send, lambda: classify_connect(client, request, "cat_type"))
 
 
 def _start_thread(original: Callable[..., None], thread: threading.Thread) -> None:
@@ -398,6 +421,7 @@ def _sql(original: Callable[..., Any], session: Any, /, *args: Any, **named: Any
     send = functools.partial(original, session, *args, **named)
     if not isinstance(statement, str):
         return send()
+    send = functools.partial(_send_attributed, send, lambda: subjects.of_sql(statement))
     classify = functools.partial(classify_sql, statement, *args[1:2], **named)
     if (scope := _CURRENT.get()) is not None:
         with scope.executing(session, statement):
@@ -412,10 +436,9 @@ def _to_dataframe(rdd: Any, schema: Any = None, sampleRatio: Any = None) -> Any:
 
 
 def _set(original: Callable[..., None], conf: RuntimeConfig, key: str, value: object) -> None:
-    if (scope := _CURRENT.get()) is not None:
-        with scope.assigning(conf, key):
-            return original(conf, key, value)
-    return original(conf, key, value)
+    scope, send = _CURRENT.get(), functools.partial(original, conf, key, value)
+    with nullcontext() if scope is None else scope.assigning(conf, key):
+        _send_attributed(send, lambda: (subjects.SETTING, key))
 
 
 def _select_database(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
-from embedq.spark.consumers import listings, state
+from embedq.spark.consumers import listings, state, subjects
 from embedq.spark.consumers.application import Application
 from embedq.spark.consumers.definitions import (
     Definition,
@@ -32,6 +33,8 @@ _log = logging.getLogger("embedq.spark")
 
 #: The result of `own_definitions` for some sessions.
 _Snapshot = dict["SharedSession", Definitions | None]
+#: The sessions that have had a shared call. Unlike a `WeakSet`, any thread can list it.
+WITH_CALLS: WeakValueDictionary[int, SharedSession] = WeakValueDictionary()
 
 
 @dataclass
@@ -75,7 +78,6 @@ class SharedSession:
         self._lock = new_rlock()
         self._period: _Period | None = None
         self._can_inspect = True
-        self._has_had_calls = False
         self._common = {} if origin is None else read_definitions(session)
         self._factory_definitions: set[tuple[Key, Definition]] = set()
         #: The definitions that an isolated copy has from its parent.
@@ -193,17 +195,51 @@ class SharedSession:
             for key in changed_keys(before, now):
                 if key in now:
                     self._factory_definitions.add((key, now[key]))
-                self._handler_changes.forget(key)
-                if self._period is not None and (known := self._period.definitions) is not None:
-                    known.pop(key, None)
-                    known.update({key: now[key]} if key in now else {})
+                self._exclude_from_calls(key, now)
+
+    def _exclude_from_calls(self, key: Key, now: Definitions) -> None:
+        self._handler_changes.forget(key)
+        if self._period is not None and (known := self._period.definitions) is not None:
+            known.pop(key, None)
+            known.update({key: now[key]} if key in now else {})
+
+    def attributing(self, subject: Key) -> AbstractContextManager[None]:
+        """Attribute a block's change of a setting or view to the application, despite any calls."""
+        kind, name = subject
+        if not is_alive(self.session):
+            return nullcontext()
+        if kind == subjects.SETTING:
+            return self._attributing_setting(name)
+        return self._attributing_view(subject)
+
+    @contextmanager
+    def _attributing_setting(self, key: str) -> Iterator[None]:
+        before, had_calls = state.read_settings(self.session).get(key), self._period is not None
+        yield
+        with self._lock:
+            if not had_calls and self._period is None:  # `Application.observe` will find it
+                return
+            if (value := state.read_settings(self.session).get(key)) != before:
+                self.application.assign(key, value)
+                if self._period is not None:
+                    self._period.settings = {**self._period.settings, key: value}
+
+    @contextmanager
+    def _attributing_view(self, view: Key) -> Iterator[None]:
+        before = self.definitions()
+        yield
+        with self._lock:
+            if before is not None and (now := self.definitions()) is not None:
+                for kind, name in changed_keys(before, now):
+                    if (kind, name.lower()) == view:
+                        self._exclude_from_calls((kind, name), now)
 
     def forget_file_listings(self) -> None:
         """Let the session see what other sessions have written to its tables."""
         session: Any = self.session
         if not is_connect(session):
             session._jsparkSession.sessionState().catalog().invalidateAllCachedTables()  # noqa: SLF001
-        elif self._has_had_calls:
+        elif id(self) in WITH_CALLS:
             _warn_about_file_listings()
 
     def conflicts_with(self, settings: state.Settings) -> bool:
@@ -232,7 +268,7 @@ class SharedSession:
         session = self.session
         if state.COPIES and not is_connect(session):  # a running call may have written a table
             self.forget_file_listings()
-        self._has_had_calls = True
+        WITH_CALLS[id(self)] = self
         with self._lock:
             self._exchange_definitions()
             if (period := self._period) is None:
