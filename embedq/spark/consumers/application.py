@@ -27,7 +27,7 @@ class Application:
         self._restored: state.Settings = {}
         #: For each changed setting, the value that the application found, and `changes` back then.
         self._found: dict[str, tuple[str | None, state.Settings]] = {}
-        #: The settings that shared calls have changed. Any later value is the application's choice.
+        #: The settings that shared calls have changed. Setting one back is also a choice.
         self._left_by_calls: set[str] = set()
         self._known: state.Settings = state.read_settings(session)
         self._pauses = 0
@@ -95,7 +95,7 @@ class Application:
             self._ignore(changed)
 
     def resume_after_calls(self, left: state.Settings) -> None:
-        """End a pause for shared calls. The application can still choose the values they `left`."""
+        """End a pause for shared calls. `left` has the values that they have changed."""
         with self._lock:
             self._pauses -= 1
             self._left_by_calls.update(left)

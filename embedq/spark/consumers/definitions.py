@@ -1,4 +1,4 @@
-"""Read, copy and restore the temporary views, functions, data sources and variables of a session."""
+"""Read, copy and restore the views, functions, data sources and variables of a session."""
 
 # ruff: noqa: ANN401, SLF001
 

@@ -4,7 +4,7 @@
 PySpark has no extension point for them, so this module wraps them. Outside a call or a factory,
 they behave as before. Python does not record which call has started a thread or submitted a
 function to a thread pool, so those methods are wrapped as well. The wrappers also pass each
-command to the `WriteFence` of its call.
+command to the `WriteFence` of its call, and report the application's changes to shared sessions.
 
 The set of wrapped functions is closed. docs/internals/platforms.md lists it.
 """

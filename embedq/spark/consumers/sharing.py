@@ -204,7 +204,7 @@ class SharedSession:
             known.update({key: now[key]} if key in now else {})
 
     def attributing(self, subject: Key) -> AbstractContextManager[None]:
-        """Attribute a block's change of a setting or view to the application, despite any calls."""
+        """Attribute a block's change of a setting or view to the application, not to a call."""
         kind, name = subject
         if not is_alive(self.session):
             return nullcontext()
