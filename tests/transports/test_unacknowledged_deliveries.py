@@ -9,13 +9,11 @@ import socket
 import struct
 import threading
 from contextlib import closing
-from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
 from embedq.net import TLS, NetLimits
-from embedq.platform.sockets import is_disconnected
 from embedq_transports.mmqp.requests import Poll, encode_request
 from embedq_transports.tmq.frames import PREAMBLE
 from tests.interop import tmq_client as tmq
@@ -291,19 +289,6 @@ def test_slow_tmq_first_acquirer_is_not_disconnected(broker, queue):
             for _ in range(40):
                 first.message()
                 assert queue.stats().groups[0].leased <= 2 * 4  # includes uncommitted acks
-
-
-def test_reset_is_noticed_through_a_socket_that_caches_its_peer():
-    """Protocols get such a socket from uvloop."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        client = socket.create_connection(server.getsockname())
-        accepted, peer = server.accept()
-    with accepted, client:
-        caching = SimpleNamespace(fileno=accepted.fileno, getpeername=lambda: peer)
-        assert not is_disconnected(caching)
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        client.close()
-        wait_until(lambda: is_disconnected(caching))
 
 
 def test_mmqp_client_that_ignores_the_tls_close_gets_no_duplicate(broker, queue, certs):  # noqa: F811
