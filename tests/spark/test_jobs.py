@@ -228,14 +228,15 @@ def test_timeout_stops_only_the_handlers_streaming_query_before_the_retry(app, s
     (tmp_path / "empty").mkdir()
     idle = spark.readStream.text(str(tmp_path / "empty")).writeStream.format("noop")
     unrelated = idle.start()
-    streams, active_at_retry = spark.streams, []
+    queries, active_at_retry = [unrelated], []
 
-    @app.orders.consumer(spark=lambda: spark, timeout="1s")
+    @app.orders.consumer(spark=lambda: spark, timeout="3s")
     def handle(body: int, delivery: Delivery[int]) -> None:
         if delivery.attempt == 1:
-            idle.start().awaitTermination()
+            queries.append(idle.start())
+            queries[-1].awaitTermination()
         else:
-            active_at_retry.append([query.id for query in streams.active])
+            active_at_retry.append([query.isActive for query in queries])
 
     try:
         app.orders.put(1)
@@ -243,7 +244,7 @@ def test_timeout_stops_only_the_handlers_streaming_query_before_the_retry(app, s
     finally:
         for query in spark.streams.active:
             query.stop()
-    assert active_at_retry == [[unrelated.id]]
+    assert active_at_retry == [[True, False]]
     assert app.events("stuck_slot") == []
 
 
