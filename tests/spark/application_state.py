@@ -7,7 +7,6 @@ from threading import Event, Thread
 
 from embedq import Broker
 from embedq.spark import session
-from embedq.spark.sessions import is_connect
 from tests.spark.handlers import MODE, WAIT_S, ZONE, declare, first_factories, setting, views
 
 
@@ -182,7 +181,8 @@ def check_changes_during_a_shared_call(broker, spark, _folder):
 
 def check_restoration_during_a_shared_call(broker, spark, folder):
     def found(own):
-        return [own.conf.get("spark.shop", None), own.catalog.currentDatabase()]
+        settings = [own.conf.get(key, None) for key in ("spark.shop", "spark.till")]
+        return [*settings, own.catalog.currentDatabase()]
 
     has_begun, may_end = Event(), Event()
     run, shared = declare(broker, session, None), declare(broker, lambda: spark)
@@ -194,18 +194,17 @@ def check_restoration_during_a_shared_call(broker, spark, folder):
     call.start()
     try:
         assert has_begun.wait(WAIT_S)
-        assert run(found) == ["west", "west"]
+        assert run(found) == ["west", None, "west"]
         spark.catalog.setCurrentDatabase("default")
-        if is_connect(spark):  # `conf.unset()` counts as the call's
-            spark.sql("RESET spark.shop")
-        else:
-            spark.conf.unset("spark.shop")
+        spark.sql("RESET spark.shop")
+        spark.conf.set("spark.till", "open")
+        spark.conf.unset("spark.till")
     finally:
         may_end.set()
         call.join(WAIT_S)
         spark.sql("USE default")
         spark.sql("DROP DATABASE west")
-    assert run(found) == [None, "default"]
+    assert run(found) == [None, None, "default"]
 
 
 def check_change_during_a_factory(broker, spark, _folder):

@@ -243,6 +243,7 @@ def _wrap_entry_points() -> None:
         wrap(connect.SparkConnectClient, "_execute", _execute)
         wrap(connect.SparkConnectClient, "to_table", _to_table)
         wrap(connect.RuntimeConf, "set", _set)
+        wrap(connect.RuntimeConf, "unset", _unset)
         wrap(connect.DataFrame, "persist", state.record_persist)
         wrap(Catalog, "cacheTable", state.record_cache_table)
 
@@ -439,6 +440,11 @@ def _set(original: Callable[..., None], conf: RuntimeConfig, key: str, value: ob
     scope, send = _CURRENT.get(), functools.partial(original, conf, key, value)
     with nullcontext() if scope is None else scope.assigning(conf, key):
         _send_attributed(send, lambda: (subjects.SETTING, key))
+
+
+def _unset(original: Callable[..., None], conf: RuntimeConfig, key: str) -> None:
+    """Wrap `unset` of Spark Connect. With classic Spark, `_send_command` receives the call."""
+    _send_attributed(functools.partial(original, conf, key), lambda: (subjects.SETTING, key))
 
 
 def _select_database(
