@@ -4,8 +4,9 @@ import pytest
 
 from embedq import Broker
 from embedq.spark import session
+from embedq.spark.consumers.definitions import private_field
 from tests.spark.application_state import CHECKS, jobs, value
-from tests.spark.handlers import declare, first_factories
+from tests.spark.handlers import declare, first_factories, views
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
@@ -40,3 +41,25 @@ def test_run_has_its_own_copy_of_the_sql_variables(spark, path):
         assert runs[2](value("fee")) == 7
         spark.sql("DROP TEMPORARY VARIABLE cutoff")
         runs[0](lambda own: own.sql("DECLARE VARIABLE cutoff INT") and None)
+
+
+def test_assigning_a_setting_does_not_load_the_default_catalog(spark, path):
+    """Spark keeps the options with which it has first loaded a catalog."""
+    settings = {
+        "spark.sql.defaultCatalog": "shop",
+        "spark.sql.catalog.shop": (
+            "org.apache.spark.sql.execution.datasources.v2.jdbc.JDBCTableCatalog"
+        ),
+        "spark.sql.catalog.shop.driver": "java.lang.Object",  # the test opens no connection
+        "spark.sql.catalog.shop.url": "jdbc:shop",
+        "spark.sql.catalog.shop.user": "clerk",
+    }
+    with first_factories(spark), Broker(path, durability="normal") as broker:
+        declare(broker, lambda: spark)(views)
+        try:
+            for key, text in settings.items():
+                spark.conf.set(key, text)
+            catalog = spark._jsparkSession.sessionState().catalogManager().currentCatalog()
+            assert private_field(catalog, "options").asProperties().get("user") == "clerk"
+        finally:
+            spark.conf.unset("spark.sql.defaultCatalog")

@@ -214,12 +214,12 @@ class SharedSession:
 
     @contextmanager
     def _attributing_setting(self, key: str) -> Iterator[None]:
-        before, had_calls = state.read_settings(self.session).get(key), self._period is not None
+        before, had_calls = state.read_setting(self.session, key), self._period is not None
         yield
         with self._lock:
             if not had_calls and self._period is None:  # `Application.observe` will find it
                 return
-            if (value := state.read_settings(self.session).get(key)) != before:
+            if (value := state.read_setting(self.session, key)) != before:
                 self.application.assign(key, value)
                 if self._period is not None:
                     self._period.settings = {**self._period.settings, key: value}

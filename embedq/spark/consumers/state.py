@@ -71,11 +71,20 @@ def named_setting(statement: str) -> str | None:
 
 def read_settings(session: Any) -> dict[str, str]:
     """Return the settings that have been set."""
+    return _read_conf(session) | read_database(session)
+
+
+def read_setting(session: SparkSession, key: str) -> str | None:
+    """Return one value of `read_settings`. Only `DATABASE` loads the current catalog."""
+    return (read_database(session) if key == DATABASE else _read_conf(session)).get(key)
+
+
+def _read_conf(session: Any) -> dict[str, str]:
     if is_connect(session):
-        return comparable(session.conf.getAll) | read_database(session)
+        return comparable(session.conf.getAll)
     pairs = session._jsparkSession.conf().getAll().mkString("\0").split("\0")  # one round trip
     values = {key: value for key, _, value in (p.partition(" -> ") for p in pairs)}
-    return comparable(values) | read_database(session)
+    return comparable(values)
 
 
 def read_database(session: SparkSession) -> dict[str, str]:
