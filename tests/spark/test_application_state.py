@@ -1,12 +1,15 @@
 """A run starts from the application's session as it is at that moment."""
 
+from functools import partial
+from threading import Event, Thread
+
 import pytest
 
 from embedq import Broker
 from embedq.spark import session
 from embedq.spark.consumers.definitions import private_field
-from tests.spark.application_state import CHECKS, jobs, value
-from tests.spark.handlers import declare, first_factories, views
+from tests.spark.application_state import CHECKS, count, jobs, value
+from tests.spark.handlers import WAIT_S, ZONE, declare, first_factories, views
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
@@ -63,3 +66,23 @@ def test_assigning_a_setting_does_not_load_the_default_catalog(spark, path):
             assert private_field(catalog, "options").asProperties().get("user") == "clerk"
         finally:
             spark.conf.unset("spark.sql.defaultCatalog")
+
+
+def test_view_of_the_application_between_overlapping_calls_in_a_copy(spark, path):
+    has_begun, may_end = Event(), Event()
+    with first_factories(spark), Broker(path, durability="normal") as broker:
+        declare(broker, partial(session, **{ZONE: "Iran"}))(views)
+        in_copy = declare(broker, partial(session, **{ZONE: "Poland"}), concurrency=2)
+        run = declare(broker, session, None)
+        spark.range(1).createTempView("rates")
+        call = Thread(target=in_copy, args=[lambda _: has_begun.set() or may_end.wait(WAIT_S)])
+        call.start()
+        try:
+            assert has_begun.wait(WAIT_S)
+            spark.range(2).createOrReplaceTempView("rates")
+            assert in_copy(count("rates")) == 2
+            in_copy(lambda own: own.range(1).createTempView("scratch"))
+        finally:
+            may_end.set()
+            call.join(WAIT_S)
+        assert [run(count("rates")), run(views)] == [2, ["rates"]]

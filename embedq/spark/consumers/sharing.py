@@ -45,6 +45,12 @@ class _Period:
     definitions: dict[Key, Definition] | None
     calls: int = 0
 
+    def exclude(self, key: Key, now: Definitions) -> None:
+        """Keep the current state of a definition from counting as a change of these calls."""
+        if self.definitions is not None:
+            self.definitions.pop(key, None)
+            self.definitions.update({key: now[key]} if key in now else {})
+
 
 class SharedSession:
     """The session of factories whose settings agree.
@@ -199,9 +205,8 @@ class SharedSession:
 
     def _exclude_from_calls(self, key: Key, now: Definitions) -> None:
         self._handler_changes.forget(key)
-        if self._period is not None and (known := self._period.definitions) is not None:
-            known.pop(key, None)
-            known.update({key: now[key]} if key in now else {})
+        if self._period is not None:
+            self._period.exclude(key, now)
 
     def attributing(self, subject: Key) -> AbstractContextManager[None]:
         """Attribute a block's change of a setting or view to the application, not to a call."""
@@ -312,6 +317,8 @@ class SharedSession:
             found = read_definitions(source)
             for key in changed_keys(self._common, found):
                 redefine(target, self._common.get(key), found.get(key))
+                if target is self.session and self._period is not None:
+                    self._period.exclude(key, found)
             self._common = found
 
     def _record_changes(self, period: _Period) -> None:
