@@ -72,7 +72,7 @@ class RecordBuilder:
             raise LimitExceeded(
                 f"job {record['id']} has a journal of {size} bytes with its unfinished children, "
                 f"which exceeds batch_bytes={LIMITS.batch_bytes}",
-                hint="move this database with `embedq backup` or `embedq copy`",
+                hint="instead, use `embedq backup TARGET` or `embedq copy SOURCE TARGET`",
                 limit="batch_bytes",
             )
         return record
