@@ -317,7 +317,7 @@ def test_own_wal_of_a_restored_backup_is_applied(path, tmp_path, lock, is_blocke
 
 
 @pytest.mark.parametrize("statements", ["broker.start()", "queue.put(b'x' * 9000)", ONE_PUT])
-def test_own_wal_is_applied_beside_the_lock_file_of_an_earlier_host(path, statements):
+def test_own_wal_is_applied_beside_an_outdated_lock_file(path, statements):
     run_and_kill(path, "broker.start()")
     lock = Path(f"{path}.lock")
     earlier = lock.read_bytes()
