@@ -335,10 +335,11 @@ def test_file_that_was_used_elsewhere_is_refused_beside_its_old_wal(path, tmp_pa
         open_engine(path)
 
 
-def test_own_wal_is_salvaged_if_the_stamp_is_damaged(path, tmp_path):
+@pytest.mark.parametrize("cookie", [500_000, 0, 0x7000_0000, 0xFFFF_FFFF])
+def test_own_wal_is_salvaged_if_the_stamp_is_damaged(path, tmp_path, cookie):
     run_and_kill(path, "queue.put(b'x' * 9000)")
     data = bytearray(path.read_bytes())
-    data[40] ^= 0x40
+    data[40:44] = cookie.to_bytes(4)
     path.write_bytes(data)
     assert salvage(path, tmp_path / path.name).counts["msg"] == 1
 

@@ -35,6 +35,7 @@ _SUSTAINED: Final = 8  # checkpoints
 _LONG_COMMIT: Final = 10_000  # pages
 _FULL: Final = 2
 
+_BACKUP_COOKIE: Final = 1
 _LOWEST_STAMP: Final = 1 << 20
 #: Each schema change increments the cookie, for example when Litestream creates its tables.
 _SCHEMA_CHANGES: Final = 10_000
@@ -230,7 +231,7 @@ def _has_continued_wal(file: Path, cookie: int, stamp: WalStamp, logged: tuple[i
     later = takewhile(lambda each: each != stamp.cookie, reversed(logged))
     if any(_follows(each, cookie) for each in later):
         return True
-    if 0 < cookie < _LOWEST_STAMP:  # a backup has the salt of its source
+    if _follows(cookie, _BACKUP_COOKIE):  # a backup has the salt of its source
         return False
     started = _count_resets(stamp.first_salt, _read_file(file, _FIRST_SALT))
     return started < _count_resets(stamp.first_salt, _salt(Path(f"{file}-wal")))
