@@ -44,6 +44,7 @@ QUICK_JOBS = 20
 CALLS_BEFORE_HOLD = 60
 #: The long time exceeds every timeout of a host and of a client.
 SHORT_GIL_S, LONG_GIL_S = 0.3, 12.0
+GATHER_HELD = Path("gather-held")
 MACHINE = socket.gethostname()
 
 broker = embedq.Broker()
@@ -70,12 +71,17 @@ class Run:
     """One call of a job's function."""
 
     def __init__(self, kind, tag):
-        self.tag, self.is_replay = tag, True
+        self.kind, self.tag, self.is_replay = kind, tag, True
         self.record = partial(record, kind=kind, tag=tag, started=time.monotonic())
 
     def hold(self, place, probability=0.5):
         """Wait for the next fault. The probability spreads the jobs over all places."""
+        # A fault waits for a gather, so the other places must not occupy every workflow's slot.
+        if self.kind == "thread-workflow" and place != "gather" and not GATHER_HELD.exists():
+            return
         if Path("hold").exists() and random.random() < probability:
+            if place == "gather":
+                GATHER_HELD.touch()
             self.record("held", detail=place)
             while Path("hold").exists():
                 time.sleep(0.05)

@@ -138,6 +138,7 @@ class Cluster:
     def hold_jobs(self, machines):
         """Stop jobs just before a write, so that they make it during the next fault."""
         start = time.monotonic()
+        Path("gather-held").unlink(missing_ok=True)
         HOLD.touch()
         poll(lambda: self.journal.is_holding([each.name for each in machines], start))
 
