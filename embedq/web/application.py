@@ -24,7 +24,20 @@ from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState
 from embedq.web.declarations import Declarations
 from embedq.web.source import Source
-from embedq.web.views import dead_letters, history, job_list, jobs, monitoring, queues, streams
+from embedq.web.views import (
+    dead_letters,
+    history,
+    job_actions,
+    job_list,
+    job_selection,
+    jobs,
+    monitoring,
+    queue_actions,
+    queues,
+    schedules,
+    search,
+    streams,
+)
 
 View = Callable[[Context], Response]
 
@@ -38,32 +51,32 @@ PAGES: Final[Mapping[str, View]] = {
     "/jobs": job_list.job_list,
     "/jobs/stats": history.job_stats,
     "/job": jobs.job_detail,
-    "/schedules": jobs.schedule_list,
-    "/search": queues.search,
+    "/schedules": schedules.schedule_list,
+    "/search": search.search,
     "/streams": streams.stream_list,
     "/workers": monitoring.workers,
     "/metrics": monitoring.metrics,
 }
 #: For each action, the view that asks for confirmation (GET) and the one that performs it (POST).
 ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {
-    "/queue/pause": (None, queues.pause),
-    "/queue/resume": (None, queues.resume),
-    "/queue/purge": (queues.confirm_purge, queues.purge),
-    "/message/cancel": (queues.confirm_cancel, queues.cancel),
+    "/queue/pause": (None, queue_actions.pause),
+    "/queue/resume": (None, queue_actions.resume),
+    "/queue/purge": (queue_actions.confirm_purge, queue_actions.purge),
+    "/message/cancel": (queue_actions.confirm_cancel, queue_actions.cancel),
     "/dead/redrive": (dead_letters.confirm, dead_letters.redrive),
     "/dead/purge": (dead_letters.confirm, dead_letters.purge),
     "/dead/edit": (dead_letters.edit_form, dead_letters.redrive_edited),
-    "/jobs/run": (job_list.confirm, job_list.apply),
-    "/jobs/redrive": (job_list.confirm, job_list.apply),
-    "/jobs/cancel": (job_list.confirm, job_list.apply),
-    "/jobs/cleanup": (job_list.confirm, job_list.apply),
-    "/job/run": (None, jobs.run_now),
-    "/job/cancel": (jobs.confirm_cancel, jobs.cancel),
-    "/job/cleanup": (jobs.confirm_cleanup, jobs.cancel_with_cleanup),
-    "/job/signal": (jobs.signal_form, jobs.send_signal),
-    "/schedule/run": (jobs.confirm_run, jobs.run_schedule),
-    "/schedule/pause": (None, jobs.set_schedule_paused),
-    "/schedule/resume": (None, jobs.set_schedule_paused),
+    "/jobs/run": (job_selection.confirm, job_selection.apply),
+    "/jobs/redrive": (job_selection.confirm, job_selection.apply),
+    "/jobs/cancel": (job_selection.confirm, job_selection.apply),
+    "/jobs/cleanup": (job_selection.confirm, job_selection.apply),
+    "/job/run": (None, job_actions.run_now),
+    "/job/cancel": (job_actions.confirm_cancel, job_actions.cancel),
+    "/job/cleanup": (job_actions.confirm_cleanup, job_actions.cancel_with_cleanup),
+    "/job/signal": (job_actions.signal_form, job_actions.send_signal),
+    "/schedule/run": (schedules.confirm_run, schedules.run_schedule),
+    "/schedule/pause": (None, schedules.set_schedule_paused),
+    "/schedule/resume": (None, schedules.set_schedule_paused),
     "/stream/pause": (None, streams.control),
     "/stream/resume": (None, streams.control),
     "/stream/restart": (None, streams.control),

@@ -104,7 +104,7 @@ def test_search_box_finds_an_argument_that_looks_like_an_id(client, confirm):
 
 
 def test_unfinished_search_has_a_link_that_continues_it(client, broker, confirm, monkeypatch):
-    for module, name in ((job_scan, "_SCAN_S"), (job_list, "_SEARCH_S"), (job_list, "_COUNT_S")):
+    for module, name in ((job_scan, "_SCAN_S"), (job_list, "SEARCH_S"), (job_list, "_COUNT_S")):
         monkeypatch.setattr(module, name, 0)
     wanted = confirm.enqueue(4711)
     broker.jobs.enqueue_many(map(confirm.call, range(600)))
@@ -180,7 +180,7 @@ def test_schedule_shows_its_bounds_and_that_it_has_ended(client, box, broker, co
 def test_schedules_page_reads_only_its_own_schedules(client, broker, confirm, monkeypatch):
     for name in "dcba":
         broker.jobs.set_schedule(f"run-{name}", confirm, "0 3 * * *")
-    monkeypatch.setattr("embedq.web.views.jobs.PAGE_SIZE", 2)
+    monkeypatch.setattr("embedq.web.views.schedules.PAGE_SIZE", 2)
     read, with_last_state = [], job_queries.with_last_state
     monkeypatch.setattr(
         job_queries,

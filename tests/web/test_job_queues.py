@@ -74,7 +74,7 @@ def listed_by_command(location, selection):
 
 @pytest.mark.slow
 def test_pages_list_each_matching_job_once_and_newest_first(location, monkeypatch):
-    monkeypatch.setattr("embedq.web.views.job_list._SEARCH_S", 1e6)
+    monkeypatch.setattr("embedq.web.views.job_list.SEARCH_S", 1e6)
     fill(location, random.Random(1))
     with Broker(location) as broker:
         jobs, found = broker.jobs.list(limit=999), broker.jobs.list(search="declined", limit=999)

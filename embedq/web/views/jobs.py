@@ -1,16 +1,13 @@
-"""The page of one job and the list of schedules, and their actions."""
+"""The page of one job."""
 
 from __future__ import annotations
 
-import secrets
-from http import HTTPStatus
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 from starlette.responses import Response
 
 from embedq.access.records import JOB_GROUP, JobRecord
-from embedq.errors import EmbedqError, JobNotFound
 from embedq.ids import is_outbox_id
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions, search
@@ -18,16 +15,11 @@ from embedq.jobs.inspection.explanation import explain
 from embedq.jobs.inspection.parameters import named_arguments
 from embedq.jobs.inspection.timeline import TimelineBuilder, failure_workers
 from embedq.jobs.logs.records import displayed_records
-from embedq.jobs.status import job_status, schedule_status
+from embedq.jobs.status import job_status
 from embedq.support.stored_result import is_unstored
-from embedq.web.context import PAGE_SIZE, Context
+from embedq.web.context import Context
 from embedq.web.time_axis import time_axis
 from embedq.web.views.dead_letters import letter_body
-
-CLEANUP_TEXT: Final = (
-    "A job that has started receives JobCancelled at its current or next wait, and is cancelled "
-    "when it has compensated. Its unfinished children do the same. This cannot be undone."
-)
 
 
 class JobLink(NamedTuple):
@@ -45,10 +37,11 @@ def job_link(context: Context, seq: int) -> JobLink:
 
 def find_job(context: Context, job_id: str) -> JobRecord | None:
     """Return the job with this id, or None."""
-    return search.find_job(context.reader, _seq(context, job_id))
+    return search.find_job(context.reader, seq_of(context, job_id))
 
 
-def _seq(context: Context, job_id: str) -> int:
+def seq_of(context: Context, job_id: str) -> int:
+    """Return the seq of the job with this id, which can be an id from an outbox."""
     reader = context.reader
     if is_outbox_id(job_id):
         return job_seq(reader.ids, job_id, reader.outbox_job)
@@ -98,151 +91,3 @@ def job_detail(context: Context) -> Response:
         letter=letter,
         offers_edit=offers_edit,
     )
-
-
-def run_now(context: Context) -> Response:
-    """End the wait of a delayed or retrying job, or the backoff of its steps."""
-    job_id = context.text("id")
-    with context.source.writable() as backend:
-        is_due = backend.admin.job_run_now([_seq(context, job_id)])
-    return context.redirect("/job", id=job_id, done="due" if is_due else "not-due")
-
-
-def confirm_cancel(context: Context) -> Response:
-    """Ask before cancelling a job."""
-    job_id = context.text("id")
-    record = existing(find_job(context, job_id), job_id)
-    running = record.state == "running"
-    text = "The job will not run. This cannot be undone."
-    if record.state == "suspended":
-        text = "The job will not be resumed. This cannot be undone."
-    elif running:
-        text = "The job is running. It will stop at its next step, and its result is discarded."
-    if record.children is not None and sum(record.children[1:]) < record.children[0]:
-        text += " Its unfinished children are also cancelled."
-    return context.render(
-        "confirm.html",
-        title=f"Cancel {record.name}?",
-        text=text,
-        button="Cancel job",
-        destructive=True,
-        fields={"id": job_id, "force": int(running)},
-        back=context.url("/job", id=job_id),
-    )
-
-
-def cancel(context: Context) -> Response:
-    """Cancel a job. A running job is cancelled only if that was confirmed."""
-    job_id, force = context.text("id"), bool(context.integer("force", 0))
-    with context.source.writable() as backend:
-        record = backend.admin.job_cancel(_seq(context, job_id), force=force)
-    cancelled = existing(record, job_id).state == "cancelled"
-    return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
-
-
-def confirm_cleanup(context: Context) -> Response:
-    """Ask before cancelling a job with cleanup."""
-    job_id = context.text("id")
-    record = existing(find_job(context, job_id), job_id)
-    return context.render(
-        "confirm.html",
-        title=f"Cancel {record.name} with cleanup?",
-        text=CLEANUP_TEXT,
-        button="Cancel with cleanup",
-        destructive=True,
-        fields={"id": job_id},
-        back=context.url("/job", id=job_id),
-    )
-
-
-def cancel_with_cleanup(context: Context) -> Response:
-    """Ask a job to compensate. It is cancelled at once if it has nothing to undo."""
-    job_id = context.text("id")
-    with context.source.writable() as backend:
-        is_accepted = backend.admin.job_cancel_with_cleanup(_seq(context, job_id))
-    return context.redirect("/job", id=job_id, done="cleanup" if is_accepted else "not-cancelled")
-
-
-def signal_form(context: Context) -> Response:
-    """Ask for a signal's name and value. The default name is the one that the job waits for."""
-    return _signal_page(context, None)
-
-
-def send_signal(context: Context) -> Response:
-    """Send a signal, or show the form again with the reason why it was refused."""
-    job_id, name, text = context.text("id"), context.text("name"), context.text("value")
-    try:
-        with context.source.writable() as backend:
-            actions.signal(backend, job_id, name, text.encode())
-    except JobNotFound:
-        raise
-    except EmbedqError as error:
-        return _signal_page(context, error)
-    return context.redirect("/job", id=job_id, done="signalled")
-
-
-def _signal_page(context: Context, error: EmbedqError | None) -> Response:
-    job_id = context.text("id")
-    record = existing(find_job(context, job_id), job_id)
-    shown, name, text = context.redact.job(record), "", ""
-    if error is not None:  # never from a URL, so that a link cannot choose the value
-        name, text = context.text("name"), context.text("value")
-    else:  # a signal with a redacted name would never reach the wait
-        names = [each for wait in record.waits for each in wait.awaited_signals]
-        hide = context.redact.for_body(record.body).text
-        name = next((each for each in names if hide(each) == each), "")
-    return context.render(
-        "job_signal.html",
-        HTTPStatus.OK if error is None else HTTPStatus.BAD_REQUEST,
-        job=job_status(shown, context.reader.ids),
-        name=name,
-        text=text,
-        error=error,
-    )
-
-
-def schedule_list(context: Context) -> Response:
-    """List the schedules in name order."""
-    reader, offset = context.reader, context.integer("offset", 0)
-    records, has_more = reader.schedule_page(offset, PAGE_SIZE)
-    now, runs = reader.now_ms(), {each.name: each.last_seq or 0 for each in records}
-    existing_runs = reader.existing_jobs(runs.values())
-    return context.render(
-        "schedules.html",
-        stored_runs={name for name, seq in runs.items() if seq in existing_runs},
-        schedules=[
-            schedule_status(context.redact.schedule(each), reader.ids, now) for each in records
-        ],
-        next_url=has_more and context.current_url(offset=offset + PAGE_SIZE),
-    )
-
-
-def confirm_run(context: Context) -> Response:
-    """Ask before running a schedule. The request id makes a repeated submission harmless."""
-    name = context.text("name")
-    return context.render(
-        "confirm.html",
-        title=f"Run {name} now?",
-        text="The job is enqueued once, even if it is already running. "
-        "The next scheduled run does not change.",
-        button="Run now",
-        destructive=False,
-        fields={"name": name, "request": secrets.randbits(48)},
-        back=context.url("/schedules"),
-    )
-
-
-def run_schedule(context: Context) -> Response:
-    """Enqueue a schedule's job."""
-    request_id = f"dashboard-{context.integer('request', secrets.randbits(48))}"
-    with context.source.writable() as backend:
-        job_id = backend.ids.encode(backend.admin.schedule_run(context.text("name"), request_id))
-    return context.redirect("/job", id=job_id, done="enqueued")
-
-
-def set_schedule_paused(context: Context) -> Response:
-    """Pause or resume a schedule."""
-    paused = context.path == "/schedule/pause"
-    with context.source.writable() as backend:
-        backend.admin.schedule_pause(context.text("name"), paused=paused)
-    return context.redirect("/schedules", done="paused" if paused else "resumed")

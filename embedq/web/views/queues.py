@@ -1,8 +1,7 @@
-"""The overview, queue and message pages, and their actions."""
+"""The overview, queue and message pages."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from typing import Final
@@ -16,7 +15,6 @@ from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.broker.monitoring.stats import QueueStats
 from embedq.errors import EmbedqError, UnknownMessage
 from embedq.ids import SEQ_MAX
-from embedq.support.humanize import pluralize
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.views.history import backlog_trends, period_of, queue_intervals
@@ -54,24 +52,6 @@ def overview(context: Context) -> Response:
         trends=trends,
         next_url=end < len(rows) and context.current_url(offset=end),
     )
-
-
-def search(context: Context) -> Response:
-    """Go to the job, message or queue with an id or name, or else search queues or jobs."""
-    text = context.text("q").strip()
-    if context.snapshot.stats.queue(text):
-        return context.redirect("/queue", name=text)
-    if re.fullmatch("[0-9a-f]{32}", message_id := text.lower()):
-        try:
-            is_job = find_job(context, message_id) is not None
-            return context.redirect("/job" if is_job else "/message", id=message_id)
-        except UnknownMessage:  # it can be an argument, such as a UUID
-            if not context.reader.job_queues():
-                raise
-    in_name = any(text.lower() in queue.name.lower() for queue in context.snapshot.stats.queues)
-    if text and not in_name and context.reader.job_queues():
-        return context.redirect("/jobs", search=text)
-    return context.redirect("/", filter=text or None)
 
 
 def queue_detail(context: Context) -> Response:
@@ -172,70 +152,4 @@ def message_detail(context: Context) -> Response:
         statuses=group_statuses(records[0], queue.groups, reader.now_ms()),
         dead_letters={names.get(letter.group): letter.id for letter in letters},
         job=find_job(context, message_id),
-    )
-
-
-def pause(context: Context) -> Response:
-    """Pause a queue."""
-    return _set_paused(context, paused=True)
-
-
-def resume(context: Context) -> Response:
-    """Resume a queue."""
-    return _set_paused(context, paused=False)
-
-
-def _set_paused(context: Context, *, paused: bool) -> Response:
-    name = context.text("queue")
-    with context.source.writable() as backend:
-        backend.admin.pause(name, paused=paused)
-    return context.redirect("/queue", name=name, done="paused" if paused else "resumed")
-
-
-def confirm_purge(context: Context) -> Response:
-    """Ask before purging a queue."""
-    queue = context.queue_stats(context.text("queue"))
-    return context.render(
-        "confirm.html",
-        title=f"Purge {queue.name}?",
-        text=f"This permanently deletes everything in the queue (now "
-        f"{pluralize(queue.stored, 'message')}), including messages that are being processed. "
-        "Dead letters are kept.",
-        button="Purge queue",
-        destructive=True,
-        fields={"queue": queue.name},
-        back=context.url("/queue", name=queue.name),
-    )
-
-
-def purge(context: Context) -> Response:
-    """Delete all messages of a queue."""
-    name = context.text("queue")
-    with context.source.writable() as backend:
-        count = backend.admin.purge(name)
-    return context.redirect("/queue", name=name, done="purged", count=count)
-
-
-def confirm_cancel(context: Context) -> Response:
-    """Ask before cancelling a message."""
-    message_id = context.text("id")
-    context.reader.ids.decode(message_id)
-    return context.render(
-        "confirm.html",
-        title="Cancel this message?",
-        text=f"Message {message_id} will be permanently deleted from all groups.",
-        button="Cancel message",
-        destructive=True,
-        fields={"queue": context.text("queue"), "id": message_id},
-        back=context.url("/message", id=message_id),
-    )
-
-
-def cancel(context: Context) -> Response:
-    """Delete a message that is not being processed."""
-    name = context.text("queue")
-    with context.source.writable() as backend:
-        cancelled = backend.admin.cancel(name, [backend.ids.decode(context.text("id"))])
-    return context.redirect(
-        "/queue", name=name, done="cancelled" if cancelled else "not-cancelled"
     )

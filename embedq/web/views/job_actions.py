@@ -1,0 +1,121 @@
+"""The actions on one job."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Final
+
+from starlette.responses import Response
+
+from embedq.errors import EmbedqError, JobNotFound
+from embedq.jobs.handle import existing
+from embedq.jobs.inspection import actions
+from embedq.jobs.status import job_status
+from embedq.web.context import Context
+from embedq.web.views.jobs import find_job, seq_of
+
+CLEANUP_TEXT: Final = (
+    "A job that has started receives JobCancelled at its current or next wait, and is cancelled "
+    "when it has compensated. Its unfinished children do the same. This cannot be undone."
+)
+
+
+def run_now(context: Context) -> Response:
+    """End the wait of a delayed or retrying job, or the backoff of its steps."""
+    job_id = context.text("id")
+    with context.source.writable() as backend:
+        is_due = backend.admin.job_run_now([seq_of(context, job_id)])
+    return context.redirect("/job", id=job_id, done="due" if is_due else "not-due")
+
+
+def confirm_cancel(context: Context) -> Response:
+    """Ask before cancelling a job."""
+    job_id = context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    running = record.state == "running"
+    text = "The job will not run. This cannot be undone."
+    if record.state == "suspended":
+        text = "The job will not be resumed. This cannot be undone."
+    elif running:
+        text = "The job is running. It will stop at its next step, and its result is discarded."
+    if record.children is not None and sum(record.children[1:]) < record.children[0]:
+        text += " Its unfinished children are also cancelled."
+    return context.render(
+        "confirm.html",
+        title=f"Cancel {record.name}?",
+        text=text,
+        button="Cancel job",
+        destructive=True,
+        fields={"id": job_id, "force": int(running)},
+        back=context.url("/job", id=job_id),
+    )
+
+
+def cancel(context: Context) -> Response:
+    """Cancel a job. A running job is cancelled only if that was confirmed."""
+    job_id, force = context.text("id"), bool(context.integer("force", 0))
+    with context.source.writable() as backend:
+        record = backend.admin.job_cancel(seq_of(context, job_id), force=force)
+    cancelled = existing(record, job_id).state == "cancelled"
+    return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
+
+
+def confirm_cleanup(context: Context) -> Response:
+    """Ask before cancelling a job with cleanup."""
+    job_id = context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    return context.render(
+        "confirm.html",
+        title=f"Cancel {record.name} with cleanup?",
+        text=CLEANUP_TEXT,
+        button="Cancel with cleanup",
+        destructive=True,
+        fields={"id": job_id},
+        back=context.url("/job", id=job_id),
+    )
+
+
+def cancel_with_cleanup(context: Context) -> Response:
+    """Ask a job to compensate. It is cancelled at once if it has nothing to undo."""
+    job_id = context.text("id")
+    with context.source.writable() as backend:
+        is_accepted = backend.admin.job_cancel_with_cleanup(seq_of(context, job_id))
+    return context.redirect("/job", id=job_id, done="cleanup" if is_accepted else "not-cancelled")
+
+
+def signal_form(context: Context) -> Response:
+    """Ask for a signal's name and value. The default name is the one that the job waits for."""
+    return _signal_page(context, None)
+
+
+def send_signal(context: Context) -> Response:
+    """Send a signal, or show the form again with the reason why it was refused."""
+    job_id, name, text = context.text("id"), context.text("name"), context.text("value")
+    try:
+        with context.source.writable() as backend:
+            actions.signal(backend, job_id, name, text.encode())
+    except JobNotFound:
+        raise
+    except EmbedqError as error:
+        return _signal_page(context, error)
+    return context.redirect("/job", id=job_id, done="signalled")
+
+
+def _signal_page(context: Context, error: EmbedqError | None) -> Response:
+    job_id = context.text("id")
+    record = existing(find_job(context, job_id), job_id)
+    shown, name, text = context.redact.job(record), "", ""
+    if error is not None:  # never from a URL, so that a link cannot choose the value
+        name, text = context.text("name"), context.text("value")
+    else:  # a signal with a redacted name would never reach the wait
+        names = [each for wait in record.waits for each in wait.awaited_signals]
+        hide = context.redact.for_body(record.body).text
+        name = next((each for each in names if hide(each) == each), "")
+    return context.render(
+        "job_signal.html",
+        HTTPStatus.OK if error is None else HTTPStatus.BAD_REQUEST,
+        job=job_status(shown, context.reader.ids),
+        name=name,
+        text=text,
+        error=error,
+    )
