@@ -14,14 +14,21 @@ from embedq.support import spark_errors
 FRAMES: Final = 3
 #: 48 bits in hex, short enough to type.
 LENGTH: Final = 12
-_TEXT_MAX: Final = 300
+#: Only this much of a message is read, and this much of its normalized form is kept.
+_READ_MAX: Final = 4096
+_TEXT_MAX: Final = 1000
 
 _FRAME: Final = re.compile(r'^\s*File "(?P<file>[^"]*)", line \d+, in (?P<name>.+)$', re.MULTILINE)
+#: The patterns are ASCII, because a sentence in a script without spaces would be one word.
 _VARYING: Final = (
-    (re.compile(r"'[^']*'|\"[^\"]*\""), "'…'"),
-    (re.compile(r"\b0x[0-9a-fA-F]+\b"), "#"),
-    (re.compile(r"\b(?=[0-9a-fA-F-]*\d)[0-9a-fA-F]{8}[0-9a-fA-F-]*\b"), "#"),
-    (re.compile(r"\d+"), "#"),
+    # A quoted value. Quoted text with spaces, such as the error in a response, is not one.
+    (re.compile(r"""(?<!\w)b?(?:'[^'\s]*'|"[^"\s]*")(?!\w)""", re.ASCII), "'…'"),
+    # An email address.
+    (re.compile(r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+", re.ASCII), "#"),
+    # A word with a digit: a number, a date or an id.
+    (re.compile(r"(?<![\w-])[A-Za-z_-]*\d[\w-]*", re.ASCII), "#"),
+    # A decimal number, a time or a list of the above.
+    (re.compile(r"#(?:[.,:] ?#)+"), "#"),
 )
 
 
@@ -38,11 +45,11 @@ def error_location(
 
 
 def normalize_message(message: str | None) -> str:
-    """Replace numbers, ids and quoted strings with placeholders."""
-    text = (message or "").strip()[:_TEXT_MAX]
+    """Replace numbers, ids, email addresses and quoted values with placeholders."""
+    text = (message or "").strip()[:_READ_MAX]
     for pattern, placeholder in _VARYING:
         text = pattern.sub(placeholder, text)
-    return text
+    return text[:_TEXT_MAX]
 
 
 @lru_cache(maxsize=4096)

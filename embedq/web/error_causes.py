@@ -1,4 +1,4 @@
-"""The underlying cause of a stored error, which its fingerprint does not cover."""
+"""The message and the underlying cause of a stored error, which its fingerprint does not cover."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from embedq.message import ErrorInfo
 from embedq.support.fingerprints import error_location, normalize_message
+from embedq.support.spark_errors import headline
 
 #: Separates the tracebacks of an exception chain, which starts with the first cause.
 _CHAINED: Final = "The above led to the following exception:\n"
@@ -15,7 +16,9 @@ _CHILD: Final = re.compile(r"\bjob '([^'\n]*)' \([\w-]+\) (?:failed \((\w*)|was 
 _FRAME: Final = re.compile(r'^\s*File "([^"\n]*)", line \d+', re.MULTILINE)
 _ERROR_LINE: Final = re.compile(r"^(?!Note:|hint:)([\w.<>]+)(?:: (.*))?$", re.MULTILINE)
 _MEMBER: Final = re.compile(r"^Sub-exception \d+ of \d+:\n", re.MULTILINE)
-_WORKFLOW_FILE: Final = re.compile(r"[/\\]embedq[/\\]jobs(?:[/\\]\w+)+\.py$")
+#: What can follow the message of an error: a hint, or a Java stack trace.
+_AFTER_MESSAGE: Final = re.compile(r"\n(?:hint: |\t)")
+_QUOTED_NAME: Final = re.compile(r"(?<!\w)'([^'\n]*)'")
 
 
 class Cause(NamedTuple):
@@ -48,23 +51,26 @@ def _parse(text: str) -> Cause:
     frames = list(_FRAME.finditer(text))
     line = _ERROR_LINE.search(text, frames[-1].end() if frames else 0)
     location = error_location(text, line and line[1])
+    rest = _AFTER_MESSAGE.split(text[line.end() :], maxsplit=1)[0].rstrip() if line else ""
     if line is None:  # the text was truncated; see `job_error`
         line = _ERROR_LINE.search(text)
         location = ""
-    kind, message = (line[1], line[2] or "") if line else (kind, "")
+    kind, message = (line[1], (line[2] or "") + rest) if line else (kind, "")
     return Cause(tuple(dict.fromkeys(each[1] for each in children)), kind, message, location)
 
 
 def cause_key(error: ErrorInfo) -> list[object]:
-    """Return what differs between errors that have the same fingerprint but other causes."""
+    """Return what differs between unrelated errors that have the same fingerprint."""
     causes = {
-        (each.jobs, each.type, each.location or normalize_message(each.message))
+        (each.jobs, each.type, each.location, _message_key(each.type, each.message))
         for each in causes_of(error)
     }
-    files = _FRAME.findall(error.traceback)
-    if causes or not files or not _WORKFLOW_FILE.search(files[-1]):
-        return [*sorted(causes)]
-    # The stack of an error that a wait or a stored step raises is the same for all steps.
-    text = error.message.partition("\n")[0]
-    names = re.findall("'([^']*)'", text) if error.type == "TimeoutError" else []
-    return [*map(normalize_message, [text, *names])]
+    # The other lines of a child job's error are its traceback, which is among the causes.
+    message = error.message.partition("\n")[0] if error.type in _CHILD_ERRORS else error.message
+    return [_message_key(error.type, message), *sorted(causes)]
+
+
+def _message_key(kind: str, message: str) -> tuple[str, ...]:
+    # The timeouts of all waits have the same stack, and differ only in the quoted name.
+    names = _QUOTED_NAME.findall(message) if kind == "TimeoutError" else []
+    return tuple(map(normalize_message, [headline(kind, message), *names]))

@@ -1,6 +1,8 @@
 """An in-memory index of dead letters by error group.
 
-A group is a fingerprint, subdivided by job, consumer group, reason and underlying cause.
+A group is a fingerprint, subdivided by job, consumer group, reason, normalized message and
+underlying cause. It is computed from the stored error, so it does not depend on the release that
+stored the dead letter.
 
 Dead letters are immutable and their numbers only increase, so each one is read only once.
 """
@@ -19,8 +21,9 @@ import msgspec
 
 from embedq.access.records import DeadCause, DeadRow
 from embedq.access.view import StoreView
+from embedq.lifecycle import Reason
 from embedq.message import AttemptRecord, ErrorInfo
-from embedq.support.fingerprints import LENGTH, error_location, fingerprint
+from embedq.support.fingerprints import LENGTH, error_location, fingerprint, normalize_message
 from embedq.support.locks import new_lock
 from embedq.support.spark_errors import is_spark_type
 from embedq.web.error_causes import cause_key
@@ -41,6 +44,14 @@ def last_error(row: DeadCause | DeadRow) -> ErrorInfo:
     return error or ErrorInfo(row.reason, row.detail)
 
 
+def rejection_reason(row: DeadCause | DeadRow, error: ErrorInfo) -> str:
+    """Return the reason of a rejection, or "" if it is the message of the last error.
+
+    They differ after `raise Reject(reason) from error`, and after a rejection by id.
+    """
+    return row.detail if row.reason == Reason.REJECTED and row.detail != error.message else ""
+
+
 def fingerprint_of(row: DeadCause | DeadRow) -> str:
     """Return the same fingerprint that the Spark `triage` pipeline reports."""
     error = last_error(row)
@@ -52,7 +63,9 @@ def fingerprint_of(row: DeadCause | DeadRow) -> str:
 
 def subgroup_of(row: DeadCause) -> str:
     """Return a hash that separates unrelated dead letters with the same fingerprint."""
-    parts = (row.job, row.group, row.reason, cause_key(last_error(row)))
+    error = last_error(row)
+    rejection = normalize_message(rejection_reason(row, error))
+    parts = (row.job, row.group, row.reason, rejection, cause_key(error))
     return sha256(ascii(parts).encode()).hexdigest()[:LENGTH]
 
 
@@ -132,6 +145,11 @@ class ErrorIndex:
                 )
                 self._ranked = sorted(groups, reverse=True)
             return self._ranked
+
+    def group_count(self, fingerprint: str) -> int:
+        """Return the number of groups that have a fingerprint."""
+        with self._lock:
+            return sum(key[0] == fingerprint for key in self._numbers)
 
     def numbers(
         self, fingerprint: str, subgroup: str | None = None, upto: int | None = None

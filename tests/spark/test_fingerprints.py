@@ -56,7 +56,8 @@ def test_normalized_message_is_used_without_a_traceback():
     ("text", "left"),
     [
         (None, ""),
-        ("no row 'a b' in 12 s", "no row '…' in # s"),
+        ("no row 'a' in 12 s", "no row '…' in # s"),
+        ("response 'no such row'", "response 'no such row'"),
         ("at 0x7f00aa", "at #"),
         ("0123456789abcdef0123456789abcdef failed", "# failed"),
         ("deadbeef is a word, facade too", "deadbeef is a word, facade too"),

@@ -20,7 +20,7 @@ def reject_many(queue, count):
 
 
 def test_groups_use_the_shared_fingerprint_and_are_sorted_by_size(client, orders):
-    for error in [ValueError("declined"), ValueError("expired"), KeyError("sku")]:
+    for error in [ValueError("order 1"), ValueError("order 22"), KeyError("sku")]:
         dead_letter(orders, "body", error)
     errors = [letter.attempts[-1].error for letter in orders.dead.list()[1:]]
     expected = [fingerprint(each.type, each.message, each.traceback) for each in errors]

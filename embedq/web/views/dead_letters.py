@@ -29,7 +29,13 @@ from embedq.support.humanize import pluralize, truncate
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.error_causes import causes_of
-from embedq.web.error_groups import INDEX_BUDGET, fingerprint_of, last_error, subgroup_of
+from embedq.web.error_groups import (
+    INDEX_BUDGET,
+    fingerprint_of,
+    last_error,
+    rejection_reason,
+    subgroup_of,
+)
 from embedq.web.unreopened import unreopened_param
 
 _RECIPIENTS: Final = (
@@ -39,6 +45,7 @@ _RECIPIENTS: Final = (
 _REQUESTED_BY: Final = "dashboard"
 _BATCH_SIZE: Final = 500
 _CAUSES_SHOWN: Final = 3
+_SUMMARY_CHARS: Final = 120
 
 
 def group_list(context: Context) -> Response:
@@ -91,6 +98,7 @@ def group_detail(context: Context) -> Response:
         selection=selection,
         scope=latest and _describe_selection(context, queue, latest),
         size=len(numbers),
+        related=index.group_count(selection["fingerprint"]),
         latest=latest,
         rows=rows,
         total=total,
@@ -331,9 +339,11 @@ def _selection(context: Context) -> dict[str, str]:
 
 
 def _describe_selection(context: Context, queue: StoredQueue, latest: DeadRow) -> str:
-    if "subgroup" in context.params:
-        return _describe(context, queue, latest)
-    return "All jobs and causes with this fingerprint"
+    if "subgroup" not in context.params:
+        count = context.error_index(queue).group_count(context.text("fingerprint"))
+        if count > 1:
+            return f"{count:,} groups with different errors, of which only the latest is shown"
+    return _describe(context, queue, latest)
 
 
 def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
@@ -342,11 +352,14 @@ def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
     parts = [f"job {stored.job}"] if stored is not None and stored.job else []
     if [group.id for group in queue.groups] != [row.group]:
         parts.append(f"group {group_name(queue, row.group)}")
-    if row.reason not in {error.type, "max_attempts"}:
+    if rejection := rejection_reason(row, error):
+        parts.append(f"rejected: {truncate(context.redact(rejection), _SUMMARY_CHARS)}")
+    elif row.reason not in {error.type, "max_attempts"}:
         parts.append(row.reason.replace("_", " "))
     shown = ErrorInfo(error.type, context.redact(error.message), context.redact(error.traceback))
     for cause in causes_of(shown)[:_CAUSES_SHOWN]:
-        summary = truncate(f"{cause.type}: {cause.message}".removesuffix(": "), 120)
+        message = " ".join(cause.message.split())
+        summary = truncate(f"{cause.type}: {message}".removesuffix(": "), _SUMMARY_CHARS)
         parts.append(
             f"caused by {cause.jobs[-1]} ({summary})" if cause.jobs else f"caused by {summary}"
         )

@@ -1,0 +1,118 @@
+"""Which dead letters form one error group."""
+
+from contextlib import suppress
+
+import msgspec
+import pytest
+
+from embedq import JobFailed, Reject, RetryPolicy, gather
+from embedq.access.records import DeadCause
+from embedq.message import AttemptRecord, ErrorInfo
+from embedq.web.error_groups import fingerprint_of, subgroup_of
+from tests.web.harness import dead_letter, links, text_of
+
+FRAME = '  File "/app/shop.py", line 7, in ship\n    raise error\n'
+DIFFERENT = [
+    ("test order", "card declined"),
+    ("can't find the address, don't retry", "can't charge the card, don't retry"),
+    ('400: {"error": "card declined"}', '400: {"error": "test order"}'),
+    ("1 invalid field\naddress is missing", "1 invalid field\ntotal is negative"),
+    ("订单17已取消", "订单17缺少地址"),
+]
+EQUAL = [
+    ("order 7 is late by 1.5 s", "order 4711 is late by -20 s"),
+    ("no customer cus_Nf3kLm", "no customer cus_9XyzAb"),
+    ("no 123e4567-abcd-4fed-face-426614174000", "no 00000000-12d3-4456-a456-abcdefabcdef"),
+    ("cannot mail ann@example.com", "cannot mail bob.smith+shop@example.org"),
+    ("unknown currency 'XYZ'", 'unknown currency "ABC"'),
+    ("no stock for [1, 22, 3]", "no stock for [4]"),
+    ("expired at 2027-01-08T10:45:52.120", "expired at 2026-12-31T00:00:00"),
+    ("row 1 failed; " * 200, "row 1000 failed; " * 200),
+]
+
+
+def group_of(error):
+    attempt = AttemptRecord(1, started_ms=1, ended_ms=2, outcome=None, worker="", error=error)
+    row = DeadCause(1, "max_attempts", "", msgspec.msgpack.encode([attempt]), 1, "")
+    return fingerprint_of(row), subgroup_of(row)
+
+
+def raised(message):
+    return ErrorInfo("ValueError", message, FRAME)
+
+
+def without_traceback(message):
+    return ErrorInfo("ValueError", message)
+
+
+def chained(message):
+    error = RuntimeError("cannot ship")
+    try:
+        raise ValueError(message)
+    except ValueError as cause:
+        error.__cause__ = cause
+    return ErrorInfo.from_exception(error, limit=20_000)
+
+
+@pytest.mark.parametrize("stored", [raised, without_traceback, chained])
+def test_messages_separate_groups_unless_only_their_values_differ(stored):
+    merged = [pair for pair in DIFFERENT + EQUAL if len({group_of(stored(m)) for m in pair}) == 1]
+    assert merged == EQUAL
+
+
+def test_long_messages_are_compared_beyond_what_the_list_shows():
+    start = "the request failed " * 20
+    assert group_of(raised(f"{start}no stock")) != group_of(raised(f"{start}no address"))
+
+
+@pytest.mark.parametrize(
+    "file", ["/lib/embedq/jobs/waits.py", "/lib/embedq/jobs/workflows/waits.py", "/moved/waits.py"]
+)
+def test_groups_of_waits_and_steps_do_not_depend_on_the_path_of_a_module(file):
+    frame = f'  File "{file}", line 1, in failure\n'
+    errors = [
+        ErrorInfo("TimeoutError", "signal 'approval' did not arrive before the timeout", frame),
+        ErrorInfo("TimeoutError", "signal 'item-1' did not arrive before the timeout", frame),
+        ErrorInfo("TimeoutError", "signal 'payment' did not arrive before the timeout", frame),
+        ErrorInfo("ValueError", "card declined", frame),
+        ErrorInfo("ValueError", "no stock", frame),
+    ]
+    assert len({*map(group_of, errors)}) == len(errors)
+
+
+def test_spark_errors_are_grouped_by_their_root_cause():
+    def spark(host, cause):
+        message = (
+            f"Job aborted on {host}\n\tat org.apache.spark.A.run(A.scala)\nCaused by: {cause}"
+        )
+        return group_of(ErrorInfo("py4j.protocol.Py4JJavaError", message, FRAME))
+
+    assert spark("east", "disk full") == spark("west", "disk full") != spark("east", "no table")
+
+
+def test_reasons_of_rejections_with_the_same_cause_are_separate_and_shown(broker, client):
+    @broker.job(name="child")
+    def child(reason: str):
+        raise Reject(reason) from KeyError("sku")
+
+    @broker.job(name="parent", retry=RetryPolicy(1))
+    def parent(reason: str):
+        gather("children", [child.call(reason)])
+
+    for reason in ("no address", "test order") * 2:
+        with suppress(JobFailed):
+            parent.enqueue(reason).result(60)
+    page = client.page("/dead")
+    assert [len(client.all_rows(url)) for url in links(page, "/dead/group")] == [2] * 4
+    assert "Job child, rejected: test order" in text_of(page)
+
+
+def test_action_on_a_whole_fingerprint_says_that_it_has_several_errors(client, orders):
+    dead_letter(orders, 1, ValueError("no address"))
+    (url,) = links(client.page("/dead"), "/dead/group")
+    assert links(client.page(url), "/dead/group") == []
+    dead_letter(orders, 2, ValueError("test order"))
+    everything = client.follow(client.page(url), "/dead/group")
+    confirmation = text_of(client.follow(everything, "/dead/purge"))
+    assert "Purge 2 dead letters?" in confirmation
+    assert "2 groups with different errors" in confirmation
