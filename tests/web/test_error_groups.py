@@ -27,7 +27,6 @@ EQUAL = [
     ("unknown currency 'XYZ'", 'unknown currency "ABC"'),
     ("no stock for [1, 22, 3]", "no stock for [4]"),
     ("expired at 2027-01-08T10:45:52.120", "expired at 2026-12-31T00:00:00"),
-    ("row 1 failed; " * 200, "row 1000 failed; " * 200),
 ]
 
 
@@ -63,6 +62,7 @@ def test_messages_separate_groups_unless_only_their_values_differ(stored):
 def test_long_messages_are_compared_beyond_what_the_list_shows():
     start = "the request failed " * 20
     assert group_of(raised(f"{start}no stock")) != group_of(raised(f"{start}no address"))
+    assert group_of(raised("row 1 failed; " * 200)) == group_of(raised("row 1000 failed; " * 200))
 
 
 @pytest.mark.parametrize(
