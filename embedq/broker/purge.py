@@ -23,6 +23,7 @@ from embedq.broker.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.headers import decode_headers
+from embedq.ids import SEQ_MAX
 from embedq.lifecycle import Reason
 from embedq.storage.ops import Cancel, Op, PruneSettled
 from embedq.storage.rows import REDRIVEN_FROM, Stored
@@ -191,31 +192,40 @@ class PurgeTask(CancelTask):
         self._engine.recalls.recall(self._queue.id)
 
 
-def purge_queue(engine: Core, queue: QueueState, progress: Progress | None = None) -> int:
-    """Delete all messages currently in a queue, in batches, and return their number.
+def purge_queue(
+    engine: Core, queue: QueueState, progress: Progress | None = None, upto: int = SEQ_MAX
+) -> int:
+    """Delete a queue's current messages with seqs up to `upto`, and return their number.
 
-    If the call is interrupted, repeat it to delete the rest.
+    Each batch is one commit. If the call is interrupted, repeat it to delete the rest.
     """
     check_progress(progress)
     with engine.prefetched.recalled(queue):
-        return _purge(engine, queue, None, progress)
+        return _purge(engine, queue, None, progress, upto)
 
 
-def purge_group(engine: Core, group: GroupState, progress: Progress | None = None) -> int:
-    """Acknowledge all current messages for one group, leased or not, and return their number."""
+def purge_group(
+    engine: Core, group: GroupState, progress: Progress | None = None, upto: int = SEQ_MAX
+) -> int:
+    """Acknowledge a group's current messages up to `upto`, leased or not; return their number."""
     check_progress(progress)
     with engine.prefetched.recalled(group.queue):
-        return _purge(engine, group.queue, group, progress)
+        return _purge(engine, group.queue, group, progress, upto)
 
 
 def _purge(
-    engine: Core, queue: QueueState, group: GroupState | None, progress: Progress | None
+    engine: Core,
+    queue: QueueState,
+    group: GroupState | None,
+    progress: Progress | None,
+    upto: int,
 ) -> int:
     """Purge up to the original bound. A record has that bound, the count and the position."""
     call = current_call.get()
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
-        upto, count, after = call.record or (queue.last if call.upto is None else call.upto, 0, 0)
+        last = queue.last if call.upto is None else call.upto
+        upto, count, after = call.record or (min(upto, last), 0, 0)
         total = count + (queue.stored if group is None else group.waiting + len(group.leases))
         if group is not None:  # removing indexed messages one by one would be quadratic
             rebuild_index(engine, group)

@@ -202,7 +202,7 @@ class DatabaseReader:
 
     def iter_messages(self, queue: int) -> Iterator[Stored]:
         """Yield the stored messages of a queue in put order."""
-        last = self.read(lambda db: db.execute(browse.LAST_SEQ).fetchone()[0]) or 0
+        last = self.read(browse.last_seq)
         query, size = ranges.MESSAGES_WITHIN, browse.PAGE_ROWS
         for low, high in self.read(ranges.stored_spans, queue, 0, last):
             after = low
