@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from functools import partial
 from typing import NamedTuple
 from zlib import crc32
@@ -343,24 +344,31 @@ def _imported_attempts(data: bytes | None) -> list[AttemptRecord] | None:
     return attempts if data is None or (attempts and attempts[-1].ended_ms is None) else None
 
 
-def _is_for_all_groups(tx: Transaction, letter: DeadRow) -> bool:
+def is_for_all_groups(letter: DeadRow, existing_groups: Container[int]) -> bool:
     """Return whether a letter was imported, or its group no longer exists."""
     is_imported = _imported_attempts(letter.attempts) is not None
-    return is_imported or letter.group not in tx.catalogue.groups
+    return is_imported or letter.group not in existing_groups
+
+
+def excluded_groups(
+    letter: DeadRow, groups: set[int], with_letters: Iterable[int] | None
+) -> set[int]:
+    """Return those of the consumer groups `groups` that must not receive the redrive of a letter.
+
+    For a letter for all groups, `with_letters` has the groups that have a letter of the message.
+    It skips these, unless no group would remain.
+    """
+    excluded = groups - {letter.group}
+    if with_letters is not None:
+        excluded.intersection_update(with_letters)
+    return set() if excluded == groups else excluded
 
 
 def _excluded_groups(tx: Transaction, letter: DeadRow, *, for_all: bool) -> set[int]:
-    """Return the consumer groups that must not receive the redrive of a letter.
-
-    Even a letter for all groups skips those that have their own letter of the message, unless no
-    group would remain.
-    """
     members = tx.catalogue.members[letter.queue].values()
     groups = {each.id for each in members if each.hold_ms is None}
-    excluded = groups - {letter.group}
-    if for_all:
-        excluded &= {row[0] for row in tx.execute(_LETTERS_OF, (letter.seq,))}
-    return set() if excluded == groups else excluded
+    with_letters = [row[0] for row in tx.execute(_LETTERS_OF, (letter.seq,))] if for_all else None
+    return excluded_groups(letter, groups, with_letters)
 
 
 def _restrict_to_own_groups(tx: Transaction, seq: int) -> None:
@@ -412,7 +420,7 @@ class Redrive(Op, msgspec.Struct):
                 self.seqs.append(None)
                 continue
             letter = DeadRow._make(row)
-            for_all = _is_for_all_groups(tx, letter)
+            for_all = is_for_all_groups(letter, tx.catalogue.groups)
             excluded = _excluded_groups(tx, letter, for_all=for_all)
             runs_job = job_group is None or job_group.id not in excluded
             holder = job_queries.holder_of_same_key(
