@@ -120,7 +120,7 @@ def test_redrive_reports_jobs_whose_unique_key_is_held(client, broker, orders, m
         orders.put({"job": "orders"}, unique_key=UniqueKey(key))
         orders.get(timeout=0).reject("failed")
     response = client.submit(client.follow(client.page("/dead"), "/dead/redrive"))
-    assert "4 dead letters moved and 1 skipped" in response.text
+    assert "4 dead letters redriven. 1 skipped: another call holds the unique key" in response.text
     assert (len(orders.dead), orders.stats().length) == (1, 4)
     fields = {"queue": "orders", "number": orders.dead.list()[0].number}
     for action in ("/dead/redrive", "/dead/edit"):

@@ -16,7 +16,7 @@ REQUESTS = [
     ("GET", "/queue", {"name": "orders"}),
     ("GET", "/queue", {"name": "reports"}),
     ("GET", "/queue/purge", {"queue": "orders"}),
-    ("POST", "/queue/purge", {"queue": "orders"}),
+    ("POST", "/queue/purge", {"queue": "orders", "upto": 1}),
     ("POST", "/queue/pause", {"queue": "orders"}),
     ("POST", "/queue/resume", {"queue": "orders"}),
     ("GET", "/dead", {"queue": "orders"}),

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -20,7 +20,7 @@ from embedq.broker.dead_letters import (
     DeadLetters,
     decode_attempts,
     group_name,
-    unique_key_held,
+    redrive_recipients,
 )
 from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMessage
 from embedq.jobs.inspection import actions
@@ -36,11 +36,12 @@ from embedq.web.error_groups import (
     rejection_reason,
     subgroup_of,
 )
+from embedq.web.skipped import skipped_param
 from embedq.web.unreopened import unreopened_param
 
 _RECIPIENTS: Final = (
-    ". A dead letter returns only to the group in which it failed, unless it was imported or that "
-    "group no longer exists."
+    "A dead letter returns only to the consumer group in which it failed, unless it was imported "
+    "or that group no longer exists."
 )
 _REQUESTED_BY: Final = "dashboard"
 _BATCH_SIZE: Final = 500
@@ -143,8 +144,8 @@ def confirm(context: Context) -> Response:
     fields: dict[str, object]
     if "number" in context.params:
         queue, row = _letter(context)
-        count, fields = 1, {"queue": queue.name, "number": row.id}
-        back = context.url("/dead/letter", **fields)
+        count, fields = 1, _letter_fields(context, queue, row)
+        back = _letter_origin(context, queue, row)
     else:
         queue = context.reader.queue(context.text("queue"))
         numbers = _group_numbers(context, queue, None)
@@ -155,13 +156,15 @@ def confirm(context: Context) -> Response:
             )
         fields = {"queue": queue.name, **_selection(context)}
         count, back = len(numbers), context.url("/dead/group", **fields)
-        row, fields["upto"] = latest[0], numbers[-1]
+        row = latest[0]
+        fields.update(upto=numbers[-1], counted=count)
     subject = "It" if count == 1 else "They"
     if destructive := context.path == "/dead/purge":
         verb, text = "Purge", f"{subject} will be permanently deleted from {queue.name}."
     else:
-        verb, text = "Redrive", f"{subject} will be put back on {queue.name} and delivered again"
-        text += _RECIPIENTS if len(queue.groups) > 1 else "."
+        verb, text = "Redrive", f"{subject} will be put back on {queue.name} and delivered again."
+        if len(queue.groups) > 1:
+            text += f" {_recipients(context, queue, row) if count == 1 else _RECIPIENTS}"
     if "number" not in fields and (scope := _describe_selection(context, queue, row)):
         text = f"{scope}. {text}"
     return context.render(
@@ -178,33 +181,55 @@ def confirm(context: Context) -> Response:
 
 def redrive(context: Context) -> Response:
     """Redrive one dead letter or an error group."""
-    skipped: list[dict[str, Any]] = []
+    job_id = _origin_job(context, _letter(context)[1]) if "number" in context.params else None
+    counted = _counted(context)
+    held = 0
     unchanged: list[int] = []
 
     def move(backend: Backend, queue: str, chosen: DeadLetterFilter) -> int:
-        unchanged.extend(actions.unreopened(backend, [*map(backend.ids.decode, chosen.ids)]))
+        nonlocal held
+        unreopened = actions.unreopened(backend, [*map(backend.ids.decode, chosen.ids)])
         strict = msgspec.structs.replace(chosen, strict=True)
         try:
-            return len(backend.admin.redrive(queue, strict, _REQUESTED_BY))
+            moved = len(backend.admin.redrive(queue, strict, _REQUESTED_BY))
         except UniqueKeyHeld as error:
             if "number" in context.params:
                 raise
-            skipped.append(error.details)  # the remaining batches must still be moved
-            return int(skipped[-1]["redriven"])
+            held += error.details["skipped"]  # the remaining batches must still be moved
+            moved = error.details["redriven"]
+        # A skipped job still has its seq.
+        unchanged.extend(
+            seq for seq in unreopened if (job := backend.admin.job_get(seq)) and job.seq != seq
+        )
+        return moved
 
     count = _apply(context, move, in_put_order=True)
-    if skipped:
-        total = sum(each["skipped"] for each in skipped)
-        raise unique_key_held(total, count, skipped[0]["id"], skipped[0]["holder"])
-    return context.redirect(
-        "/dead", done="redriven", count=count, unreopened=unreopened_param(unchanged)
+    return _redirect_after_redrive(
+        context,
+        job_id,
+        count=count,
+        skipped=skipped_param({"held": held, "removed": counted - count - held}),
+        unreopened=unreopened_param(unchanged),
     )
+
+
+def _redirect_after_redrive(context: Context, job_id: str | None, **notice: object) -> Response:
+    if job_id is None:
+        return context.redirect("/dead", done="redriven", **notice)
+    return context.redirect("/job", id=job_id, done="jobs-redriven", **notice)
 
 
 def purge(context: Context) -> Response:
     """Delete one dead letter or an error group."""
+    counted = _counted(context)
     count = _apply(context, lambda backend, queue, chosen: backend.admin.purge_dead(queue, chosen))
-    return context.redirect("/dead", done="dead-purged", count=count)
+    skipped = skipped_param({"removed": counted - count})
+    return context.redirect("/dead", done="dead-purged", count=count, skipped=skipped)
+
+
+def _counted(context: Context) -> int:
+    """Return the number of dead letters that the confirmation showed."""
+    return 1 if "number" in context.params else context.integer("counted", 0)
 
 
 def _apply(
@@ -256,14 +281,29 @@ def _put_order(
 def edit_form(context: Context) -> Response:
     """Show the form for editing the body of a dead letter."""
     queue, row = _letter(context)
-    text = _editable_text(context, queue, row)
-    return context.render("dead_edit.html", queue=queue, letter=row, text=text, error=None)
+    return _edit_page(context, queue, row, _editable_text(context, queue, row), None)
+
+
+def _edit_page(
+    context: Context, queue: StoredQueue, row: DeadRow, text: str, error: EmbedqError | None
+) -> Response:
+    return context.render(
+        "dead_edit.html",
+        HTTPStatus.OK if error is None else HTTPStatus.BAD_REQUEST,
+        letter=row,
+        fields=_letter_fields(context, queue, row),
+        back=_letter_origin(context, queue, row),
+        recipients=_recipients(context, queue, row),
+        text=text,
+        error=error,
+    )
 
 
 def redrive_edited(context: Context) -> Response:
     """Redrive a dead letter with a new body. On failure, show the form with the edits intact."""
     queue, row = _letter(context)
     _editable_text(context, queue, row)
+    job_id = _origin_job(context, row)
     text = context.text("body").replace("\r\n", "\n")  # browsers submit line breaks as CRLF
     try:
         body = _compact_json(text) if row.kind == payload.JSON else text.encode()
@@ -275,16 +315,36 @@ def redrive_edited(context: Context) -> Response:
                 by=_REQUESTED_BY,
             )
     except EmbedqError as error:
-        return context.render(
-            "dead_edit.html",
-            HTTPStatus.BAD_REQUEST,
-            queue=queue,
-            letter=row,
-            text=text,
-            error=error,
-        )
+        return _edit_page(context, queue, row, text, error)
     context.error_index(queue).discard(row)
-    return context.redirect("/dead", done="redriven", count=1)
+    return _redirect_after_redrive(context, job_id, count=1)
+
+
+def _recipients(context: Context, queue: StoredQueue, row: DeadRow) -> str:
+    """Say which groups the redrive of a dead letter reaches."""
+    names = redrive_recipients(row, queue.groups, context.reader.dead_by_seq(row.seq))
+    if len(names) == len(queue.groups):
+        target = f"all groups of {queue.name}" if len(names) > 1 else queue.name
+        return f"The new message goes to {target}."
+    noun = "group" if len(names) == 1 else "groups"
+    return f"The new message goes only to the {noun} {', '.join(names)} of {queue.name}."
+
+
+def _origin_job(context: Context, row: DeadRow) -> str | None:
+    """Return the id of the job if the action on its dead letter started on the job's page."""
+    return context.reader.ids.encode(row.seq) if context.choice("origin", "", "job") else None
+
+
+def _letter_origin(context: Context, queue: StoredQueue, row: DeadRow) -> str:
+    """Return the URL of the page on which the action on a dead letter started."""
+    if job_id := _origin_job(context, row):
+        return context.url("/job", id=job_id)
+    return context.url("/dead/letter", queue=queue.name, number=row.id)
+
+
+def _letter_fields(context: Context, queue: StoredQueue, row: DeadRow) -> dict[str, object]:
+    """Return the form fields of an action on one dead letter."""
+    return {"queue": queue.name, "number": row.id, "origin": context.choice("origin", "", "job")}
 
 
 def _compact_json(text: str) -> bytes:

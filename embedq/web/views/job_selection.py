@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from http import HTTPStatus
@@ -18,6 +19,7 @@ from embedq.jobs.inspection import actions
 from embedq.jobs.inspection.search import JobSearch
 from embedq.support.humanize import pluralize
 from embedq.web.context import Context
+from embedq.web.skipped import skipped_param
 from embedq.web.unreopened import unreopened_param
 from embedq.web.views.job_actions import CLEANUP_TEXT
 from embedq.web.views.job_list import SEARCH_S, filter_params, job_filter, job_scan
@@ -130,8 +132,31 @@ def apply(context: Context) -> Response:
     """Perform an action on the confirmed jobs, and return to the list."""
     action, seqs = _ACTIONS[context.path], _decode(context, context.text("ids").split())
     unchanged: dict[int, list[str]] = {}
-    run = partial(_redrive, unchanged=unchanged) if action.apply is _redrive else action.apply
+    held: set[int] = set()
+    run = action.apply
+    if run is _redrive:
+        run = partial(_redrive, unchanged=unchanged, held=held)
     with context.source.writable() as backend:
-        count = len(run(backend, seqs))
-    result = {"done": action.done, "count": count, "unreopened": unreopened_param(unchanged)}
-    return context.redirect("/jobs", **filter_params(context), **result)
+        # An id follows its job through redrives, but the confirmation counted only this run.
+        same = [seq for seq in seqs if (job := backend.admin.job_get(seq)) and job.seq == seq]
+        changed = run(backend, same)
+        skipped = Counter(
+            "held" if seq in held else _why_skipped(backend, seq)
+            for seq in set(seqs).difference(changed)
+        )
+    return context.redirect(
+        "/jobs",
+        **filter_params(context),
+        done=action.done,
+        count=len(changed),
+        skipped=skipped_param(skipped),
+        unreopened=unreopened_param(unchanged),
+    )
+
+
+def _why_skipped(backend: Backend, seq: int) -> str:
+    """Return the code for `skipped_param` of a job that an action has not changed."""
+    job = backend.admin.job_get(seq)
+    if job is None:
+        return "missing"
+    return job.state if job.seq == seq else "redriven"

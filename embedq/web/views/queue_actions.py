@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from starlette.responses import Response
 
+from embedq.access.messages import group_statuses
+from embedq.broker.backend import Backend
 from embedq.support.humanize import pluralize
 from embedq.web.context import Context
+from embedq.web.skipped import skipped_param
+
+_UNSETTLED: Final = frozenset({"ready", "delayed", "retrying", "running", "suspended"})
 
 
 def pause(context: Context) -> Response:
@@ -26,27 +33,30 @@ def _set_paused(context: Context, *, paused: bool) -> Response:
 
 
 def confirm_purge(context: Context) -> Response:
-    """Ask before purging a queue."""
-    queue = context.queue_stats(context.text("queue"))
+    """Ask before purging a queue. The form excludes the messages that arrive later."""
+    upto = context.reader.last_seq()  # first, so that the count includes all that is purged
+    queue = context.reader.queue_stats(context.text("queue"))
     return context.render(
         "confirm.html",
         title=f"Purge {queue.name}?",
-        text=f"This permanently deletes everything in the queue (now "
-        f"{pluralize(queue.stored, 'message')}), including messages that are being processed. "
-        "Dead letters are kept.",
+        text=f"This permanently deletes the {pluralize(queue.stored, 'message')} now in the "
+        "queue, including any that are being processed. Messages that arrive later and dead "
+        "letters are kept.",
         button="Purge queue",
         destructive=True,
-        fields={"queue": queue.name},
+        fields={"queue": queue.name, "upto": upto, "counted": queue.stored},
         back=context.url("/queue", name=queue.name),
     )
 
 
 def purge(context: Context) -> Response:
-    """Delete all messages of a queue."""
-    name = context.text("queue")
+    """Delete the messages that the confirmation counted."""
+    name, upto = context.text("queue"), context.integer("upto")
+    counted = context.integer("counted", 0)
     with context.source.writable() as backend:
-        count = backend.admin.purge(name)
-    return context.redirect("/queue", name=name, done="purged", count=count)
+        count = backend.admin.purge(name, upto=upto)
+    skipped = skipped_param({"settled": counted - count})
+    return context.redirect("/queue", name=name, done="purged", count=count, skipped=skipped)
 
 
 def confirm_cancel(context: Context) -> Response:
@@ -68,7 +78,24 @@ def cancel(context: Context) -> Response:
     """Delete a message that is not being processed."""
     name = context.text("queue")
     with context.source.writable() as backend:
-        cancelled = backend.admin.cancel(name, [backend.ids.decode(context.text("id"))])
-    return context.redirect(
-        "/queue", name=name, done="cancelled" if cancelled else "not-cancelled"
-    )
+        seq = backend.ids.decode(context.text("id"))
+        is_cancelled = backend.admin.cancel(name, [seq])
+        done = "cancelled" if is_cancelled else _why_not_cancelled(context, backend, name, seq)
+    return context.redirect("/queue", name=name, done=done)
+
+
+def _why_not_cancelled(context: Context, backend: Backend, name: str, seq: int) -> str:
+    """Return the code of the notice for a message that the host has refused to cancel."""
+    reader = context.reader
+    queue = reader.queue(name)
+    states = {
+        status.state
+        for record in backend.admin.messages([seq], 0)
+        if record.row.queue == queue.id
+        for status in group_statuses(record, queue.groups, reader.now_ms())
+    }
+    if states & _UNSETTLED:  # it was leased, even if that attempt has ended since
+        return "not-cancelled-running"
+    if any(letter.queue == queue.id for letter in reader.dead_by_seq(seq)):
+        return "not-cancelled-dead"
+    return "not-cancelled-retained" if states else "not-cancelled-missing"
