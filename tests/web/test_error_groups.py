@@ -46,10 +46,9 @@ def without_traceback(message):
 
 def chained(message):
     error = RuntimeError("cannot ship")
-    try:
-        raise ValueError(message)
-    except ValueError as cause:
-        error.__cause__ = cause
+    with suppress(ValueError):
+        error.__cause__ = ValueError(message)
+        raise error.__cause__
     return ErrorInfo.from_exception(error, limit=20_000)
 
 

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -195,8 +195,9 @@ def redrive(context: Context) -> Response:
         except UniqueKeyHeld as error:
             if "number" in context.params:
                 raise
-            held += error.details["skipped"]  # the remaining batches must still be moved
-            moved = error.details["redriven"]
+            counts = cast("dict[str, int]", error.details)
+            held += counts["skipped"]  # the remaining batches must still be moved
+            moved = counts["redriven"]
         # A skipped job still has its seq.
         unchanged.extend(
             seq for seq in unreopened if (job := backend.admin.job_get(seq)) and job.seq != seq
