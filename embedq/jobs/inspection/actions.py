@@ -102,6 +102,7 @@ def redrive(
     accept_changes: bool = False,
     hide: Hide = lambda _seq, names: names,
     unchanged: dict[int, list[str]] | None = None,
+    held: set[int] | None = None,
 ) -> list[int]:
     """Redrive failed jobs, oldest first, except those whose unique key another call holds.
 
@@ -113,6 +114,7 @@ def redrive(
         accept_changes: Whether the jobs continue although their code has changed.
         hide: Redacts the names in `unchanged` and in errors.
         unchanged: Receives the names that could be reopened in each job where nothing was.
+        held: Receives the jobs whose unique key another call holds.
     """
     names = _checked_names(reopen)
     jobs = _find(backend, seqs, {"failed"})
@@ -128,7 +130,11 @@ def redrive(
             ids, group=JOB_GROUP, reopen=names, repeat=finished, accept_changes=accept_changes
         )
         with suppress(UnknownMessage):  # another process has redriven or purged it
-            if backend.admin.redrive(job.queue, letter, by):
+            letter = msgspec.structs.replace(letter, report_skipped=True)
+            new_seqs = backend.admin.redrive(job.queue, letter, by)
+            if held is not None and any(new < 0 for new in new_seqs):
+                held.add(seq)
+            if any(new > 0 for new in new_seqs):
                 redriven.append(seq)
                 if unchanged is not None and others:
                     unchanged[seq] = hide(seq, others[job.seq])

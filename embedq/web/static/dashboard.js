@@ -230,6 +230,7 @@ document.addEventListener("DOMContentLoaded", () => {
     url.searchParams.delete("done");
     url.searchParams.delete("unreopened");
     url.searchParams.delete("count");
+    url.searchParams.delete("skipped");
     history.replaceState(null, "", url);
   }
   byId("theme").hidden = byId("show-shortcuts").hidden = false;
