@@ -79,6 +79,7 @@ class AdvanceOffsetTask(Task):
         group, queue = self._group, self._group.queue
         group.floor = max(group.floor, self.op.floor)
         group.settled += self.op.passed
+        group.committed += self.op.passed
         if self.op.removed:
             queue.count_removed(self.op.removed)
         for other in queue.groups:

@@ -156,8 +156,7 @@ class Monitor:
             samples[queue.name] = Sample(now, seconds, queue.length, *counts)
             for group in queue.groups:
                 old = None if earlier is None else earlier.group(group.name)
-                delivered, waiting = (old.delivered, old.waiting) if old else (0, 0)
-                if group.delivered > delivered or group.waiting < waiting:
+                if _consumed(group) > _consumed(old):
                     self._active_at[queue.name, group.name] = now
         columns = zip((0, 0, 0, 0), *(each[2:] for each in samples.values()), strict=True)
         samples[None] = Sample(now, seconds, *map(sum, columns))
@@ -269,8 +268,14 @@ def _is_growing(history: Sequence[Sample]) -> bool:
 def _counters(queue: QueueStats | None) -> tuple[int, int, int]:
     if queue is None:
         return 0, 0, 0
-    failed = queue.events.get("retried", 0) + queue.events.get("dead", 0)
-    return queue.put, sum(group.acked for group in queue.groups), failed
+    acked = sum(group.acked for group in queue.groups)
+    failed = sum(group.failed for group in queue.groups)
+    return queue.put, acked, failed
+
+
+def _consumed(group: GroupStats | None) -> int:
+    """Count what consumers have taken. Cancelled, purged and expired messages do not count."""
+    return 0 if group is None else group.delivered + group.committed
 
 
 def _aged(stats: StatsT, seconds: float) -> StatsT:

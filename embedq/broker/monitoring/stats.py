@@ -43,6 +43,9 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         consecutive_failures: Failed attempts since the last acknowledgement.
         failing: Whether the last three attempts have failed or, if fewer messages are unsettled,
             one attempt for each. False if there are neither messages nor dead letters.
+        failed: Attempts that have failed, timed out or crashed since the host started.
+        committed: Messages that an external reader, such as a Spark stream, has committed since
+            the host started.
     """
 
     name: str
@@ -57,6 +60,8 @@ class GroupStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     overdue_s: float | None
     consecutive_failures: int = 0
     failing: bool = False
+    failed: int = 0
+    committed: int = 0
 
 
 class QueueStats(Serializable, msgspec.Struct, frozen=True, kw_only=True):
@@ -172,6 +177,8 @@ def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupS
         overdue_s=overdue_s,
         consecutive_failures=failures,
         failing=is_failing(failures, counts.waiting + counts.leased, group.queue.dead),
+        failed=group.failed,
+        committed=group.committed,
     )
 
 
