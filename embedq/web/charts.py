@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import groupby
 from typing import NamedTuple
 
 
 class Line(NamedTuple):
-    """One series, with the `points` attributes of its polyline and of the area below it."""
+    """A part of a series without gaps, with the `points` of its polyline and of the area below."""
 
     name: str
     points: str
     area: str
+    is_dot: bool
 
 
 class Chart(NamedTuple):
@@ -23,24 +25,23 @@ class Chart(NamedTuple):
 
 
 def chart(intervals: Sequence[object], *names: str, smallest_top: float = 2) -> Chart:
-    """Plot attributes of at least two equally long intervals. A value of None is omitted."""
+    """Plot attributes of at least two equally long intervals. A value of None leaves a gap."""
     xs = [round(1000 * index / (len(intervals) - 1)) for index in range(len(intervals))]
-    series = {
-        name: [
-            (x, value)
-            for x, interval in zip(xs, intervals, strict=True)
-            if (value := getattr(interval, name)) is not None
-        ]
-        for name in names
-    }
-    top = _axis_top(max([smallest_top, *(y for values in series.values() for _, y in values)]))
+    series = {name: [getattr(interval, name) for interval in intervals] for name in names}
+    top = _axis_top(max([smallest_top, *(y or 0 for ys in series.values() for y in ys)]))
     lines = []
-    for name, values in series.items():
-        if values:
-            pairs = [f"{x},{100 - 100 * y / top:.1f}" for x, y in values]
-            points = " ".join(pairs * 2 if len(pairs) == 1 else pairs)  # one point is not drawn
-            lines.append(Line(name, points, f"{values[0][0]},100 {points} {values[-1][0]},100"))
+    for name, ys in series.items():
+        for is_gap, points in groupby(zip(xs, ys, strict=True), lambda point: point[1] is None):
+            if not is_gap:
+                lines.append(_line(name, list(points), top))
     return Chart(lines, top)
+
+
+def _line(name: str, values: list[tuple[int, float]], top: float) -> Line:
+    pairs = [f"{x},{100 - 100 * y / top:.1f}" for x, y in values]
+    is_dot = len(pairs) == 1
+    points = " ".join(pairs * 2 if is_dot else pairs)  # one point is not drawn
+    return Line(name, points, f"{values[0][0]},100 {points} {values[-1][0]},100", is_dot)
 
 
 def _axis_top(largest: float) -> float:

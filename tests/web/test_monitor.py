@@ -92,7 +92,7 @@ def test_rates_continue_after_a_host_restart(path, clock):
 def test_chart_coordinates():
     result = chart([SimpleNamespace(value=each) for each in (0, 35, None, None, 10)], "value")
     assert result.top == 40
-    assert result.lines[0].points == "0,100.0 250,12.5 1000,75.0"
+    assert [line.points for line in result.lines] == ["0,100.0 250,12.5", "1000,75.0 1000,75.0"]
 
 
 @pytest.mark.slow
