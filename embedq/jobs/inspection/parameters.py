@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
-from embedq.storage.read.jobs import JobRecord
+from embedq.storage.read.jobs import LISTED_BYTES, JobRecord
 
 
 class StoredCall(msgspec.Struct):
@@ -46,6 +45,13 @@ def named_arguments(
 
 def format_arguments(record: JobRecord, parameters: Sequence[str]) -> str:
     """Return the arguments of a redacted job as text, such as `order=4711, to="ann"`."""
+    if record.body is None and not record.expired:
+        return f"(over {LISTED_BYTES >> 10} KiB; not shown in lists)"
     unnamed, named = named_arguments(record, parameters)
     pairs = [("", each) for each in unnamed] + [(f"{name}=", each) for name, each in named.items()]
-    return ", ".join(name + json.dumps(value, ensure_ascii=False) for name, value in pairs)
+    return ", ".join(name + one_line_json(value) for name, value in pairs)
+
+
+def one_line_json(value: object) -> str:
+    """Return a JSON value with a space after each colon and comma."""
+    return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()

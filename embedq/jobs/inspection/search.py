@@ -24,10 +24,16 @@ from embedq.clock import SystemClock, parse_duration
 from embedq.errors import InvalidOption, JobNotFound, invalid_value, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
-from embedq.jobs.inspection.parameters import StoredCall
+from embedq.jobs.inspection.parameters import (
+    StoredCall,
+    format_arguments,
+    named_arguments,
+    one_line_json,
+)
 from embedq.jobs.status import PastTime
-from embedq.storage.read.job_scan import JobFilter, ScanResult, is_short_id
+from embedq.storage.read.job_scan import JobFilter, ScanResult, has_syntax, is_short_id
 from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
+from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
     from embedq.access.view import View
@@ -99,13 +105,19 @@ def _words(search: object) -> tuple[str, ...]:
     with suppress(UnicodeEncodeError):
         if isinstance(search, str) and len(search) <= SEARCH_CHARS:
             search.encode()  # rejects lone surrogates
-            # Pages put an ellipsis before a short id and after truncated text.
-            words = (word.strip("…") for word in search.lower().split())
-            return tuple(dict.fromkeys(filter(None, words)))
+            # Markers match nothing, so they are omitted from text that was copied with them.
+            words = _joined([search]).split() or search.lower().split()
+            return tuple(dict.fromkeys(filter(None, map(_trimmed, words))))
     hint = "search for a few words, such as an order number"
     if type(search) is int:
         hint = f"pass the number as text: '{short_repr(search)}'"
     raise invalid_value("search", search, f"text of at most {SEARCH_CHARS} characters", hint)
+
+
+def _trimmed(word: str) -> str:
+    """Remove the ellipsis before a short id, and the comma that separates two arguments."""
+    word = word.lstrip("…")
+    return word.removesuffix(",") if _NAME_AND_VALUE.fullmatch(word[:-1]) else word
 
 
 def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
@@ -186,13 +198,16 @@ class JobSearch:
         shown = self._redactor.job(record)
         if shown.expired:
             shown = replace(shown, body=None)
-        text, named = _searchable_text(shown), _named_positions(shown)
-        return all(
-            _contains(text, word)
-            or ("=" in word and _contains(named, word))
-            or _has_short_id(record, self._ids, word)
+        text = _searchable_text(shown)
+        missing = [
+            word
             for word in self._selection.words
-        )
+            if not (_contains(text, word) or _has_short_id(record, self._ids, word))
+        ]
+        if missing and all(map(has_syntax, missing)):
+            text = f"{_named_positions(shown)}\n{_displayed_text(shown, self._redactor)}"
+            return all(_contains(text, word) for word in missing)
+        return not missing
 
     def counts(self, limit: float = math.inf, timeout: float | None = None) -> dict[str, Count]:
         """Count the jobs in each state, and under `ERRORS` those that have failed at least once.
@@ -237,12 +252,17 @@ def _has_short_id(record: JobRecord, ids: MessageIds, word: str) -> bool:
 
 
 def _contains(text: str, word: str) -> bool:
-    """Return whether a word is part of the text. A `name=value` must be whole on both sides."""
-    if word not in text:
+    """Return whether a word is part of the text. A `name=value` must be whole on both sides.
+
+    A word that ends with an ellipsis was truncated by a page, and can continue in the text.
+    """
+    start = word.rstrip("…")
+    if start not in text:
         return False
     if _NAME_AND_VALUE.fullmatch(word) is None:
         return True
-    return re.search(rf"(?<!\w){re.escape(word)}(?![-.@]?\w)", text) is not None
+    end = r"(?![-.@]?\w)" if start == word else ""
+    return re.search(rf"(?<!\w){re.escape(start)}{end}", text) is not None
 
 
 def _has_failed(record: JobRecord, selection: JobFilter) -> bool:
@@ -275,6 +295,18 @@ def _searchable_text(record: JobRecord) -> str:
                 for key, each in value.items():
                     parts += _named_forms(key, each)
     return _joined(parts)
+
+
+def _displayed_text(record: JobRecord, redactor: Redactor) -> str:
+    """Return a redacted job as the lists and its page display it, in lowercase."""
+    errors = (*record.errors, *(failure.error for failure in record.failures))
+    parts = [record.name, record.reason, *(each.message for each in errors)]
+    if record.body:
+        with suppress(ValueError, RecursionError):
+            parts.append(redactor(format_arguments(record, record.parameters)))
+            parts.append(one_line_json(named_arguments(record, record.parameters)[1]))
+            parts += (record.body.decode(), msgspec.json.format(record.body, indent=0).decode())
+    return _joined([escape_controls(part, keep="\n\t") for part in parts])
 
 
 def _named_positions(record: JobRecord) -> str:
