@@ -173,7 +173,7 @@ def test_invalid_filter_keeps_the_form(path, params, problem):
         client = Client(embedq.web.app(broker, token=TOKEN))
         response = client.get("/jobs", **{"search": "smtp", "name": "ship", **params})
     form = re.search('(?s)<form id="filters".*?</form>', response.text)[0]
-    assert response.status_code == 400
+    assert response.status_code == (404 if "parent" in params else 400)
     assert problem in text_of(response.text)
     kept = {params.get("search", "smtp"), "ship", *re.findall(r"202\S+:00", str(params))}
     assert kept <= set(re.findall('value="(.*?)"', form))
