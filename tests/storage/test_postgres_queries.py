@@ -220,7 +220,7 @@ def arguments_of(engine):
             *(JobFilter(words=(word,)) for word in words),
             *(JobFilter(parent=seq) for seq, _ in named_waits[:1]),
             JobFilter(errors=True), JobFilter(errors=True, since_ms=1), JobFilter(until_ms=now),
-            JobFilter(name="Leaf", queue="work"), JobFilter(seq=3),
+            JobFilter(name="Leaf", queue="work"), JobFilter(seq=3), JobFilter(schedule="a"),
         ],
         "scan.ids": [engine.ids], "scan.now": [now], "scan.limit": [0, 99], "scan.before": [None],
         "scan.candidates": [None],
