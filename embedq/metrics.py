@@ -92,6 +92,30 @@ _OUTCOMES: Final = (
     "lease_expired",
     "crashed_delivery",
 )
+#: The type of every family besides `embedq_up`. A registry selects collectors by these names.
+_FAMILIES: Final = {
+    **{name: "gauge" for name, _, _ in (*_QUEUE_GAUGES, *_GROUP_GAUGES)},
+    **{name: "gauge" for name, _, _ in (*_CONSUMER_GAUGES, *_STREAM_GAUGES)},
+    **{f"embedq_listener_{name}": "counter" for name in _LISTENER_HELP},
+    "embedq_disk_free_bytes": "gauge",
+    "embedq_disk_used_bytes": "gauge",
+    "embedq_host_starts": "counter",
+    "embedq_job_attempts": "counter",
+    "embedq_job_duration_seconds": "summary",
+    "embedq_job_failures": "counter",
+    "embedq_listener_connections": "gauge",
+    "embedq_messages_put": "counter",
+    "embedq_outbox_oldest_row_age_seconds": "gauge",
+    "embedq_outbox_pending_rows": "gauge",
+    "embedq_outbox_relay_up": "gauge",
+    "embedq_outbox_unreadable_rows": "gauge",
+    "embedq_outcomes": "counter",
+    "embedq_run_seconds": "histogram",
+    "embedq_stream_starts": "counter",
+    "embedq_stream_state": "gauge",
+    "embedq_wait_seconds": "histogram",
+    "embedq_worker_restarts": "counter",
+}
 
 
 class Collector:
@@ -119,13 +143,15 @@ class Collector:
         )
 
     def describe(self) -> list[Metric]:
-        """Return one metric name, so that the registry does not call `collect` to find them."""
+        """Return the metric names, so that the registry does not call `collect` to find them."""
         up, peers = self._name("embedq_up"), self._peers(sys._getframe(1))  # noqa: SLF001
-        names = [f"{up}_{id(self)}" if [up] in peers.values() else up]
         for peer, registered in peers.items():
-            if self._overlaps(peer):
-                names = registered  # the registry refuses the duplicate
-        return [GaugeMetricFamily(name, "") for name in names]
+            if self._overlaps(peer):  # the registry refuses the duplicate
+                return [GaugeMetricFamily(name, "") for name in registered]
+        if any(up in registered for registered in peers.values()):  # that peer reports for all
+            return [GaugeMetricFamily(f"{up}_{id(self)}", "")]
+        others = [Metric(self._name(name), "", kind) for name, kind in _FAMILIES.items()]
+        return [GaugeMetricFamily(up, ""), *others]
 
     def collect(self) -> list[Metric]:
         """Return the current metrics, or only `embedq_up 0` if the database is unavailable."""
@@ -133,8 +159,8 @@ class Collector:
         brokers = self._brokers
         if self in peers:
             # An exposition may name a family only once, so one collector reports for all of them.
-            up = [self._name("embedq_up")]
-            if self is not min(peers, key=lambda peer: peers[peer] != up):
+            up = self._name("embedq_up")
+            if self is not min(peers, key=lambda peer: up not in peers[peer]):
                 return []
             brokers = [each for peer in peers for each in peer._brokers]  # noqa: SLF001
         return self._merge([(labels, self._scrape(each)) for labels, each in _labelled(brokers)])
@@ -294,11 +320,11 @@ def _outboxes(backend: Backend | None, path: str) -> list[Metric]:
         "embedq_outbox_relay_up", "1 if a relay has recently reported no error.", labels=["outbox"]
     )
     pending, unreadable, age = (
-        GaugeMetricFamily(f"embedq_outbox_{name}", text, labels=["outbox", "queue"])
+        GaugeMetricFamily(name, text, labels=["outbox", "queue"])
         for name, text in (
-            ("pending_rows", "Committed rows that have not been relayed."),
-            ("unreadable_rows", "Rows that the relay cannot decode."),
-            ("oldest_row_age_seconds", "Age of the oldest pending row."),
+            ("embedq_outbox_pending_rows", "Committed rows that have not been relayed."),
+            ("embedq_outbox_unreadable_rows", "Rows that the relay cannot decode."),
+            ("embedq_outbox_oldest_row_age_seconds", "Age of the oldest pending row."),
         )
     )
     for report in reports:
