@@ -96,3 +96,14 @@ def test_mounted_api_keeps_no_connection_after_a_stop(postgres, postgres_url):
         assert_enqueues(api, host)
         assert execute(postgres.url("postgres"), query)
     wait_until(lambda: not execute(postgres.url("postgres"), query))
+
+
+def test_lookup_keeps_a_connection_that_has_followed_the_new_host(postgres_url, clock):
+    with shop_host(postgres_url) as first, standalone_api(postgres_url, clock) as (_, source):
+        client = source.api_backend()
+        first.stop()
+        with shop_host(postgres_url) as second:
+            wait_until(lambda: client.host_pid and client.epoch == second.stats().epoch)
+            in_use = source.api_backend()  # an API request, which reuses the last lookup
+            source.backend()  # a page, whose lookup finds the new host
+            assert in_use.admin.queues() == ["shop.mail"]
