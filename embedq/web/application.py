@@ -86,6 +86,7 @@ _STATIC_TYPES: Final = {
     "/static/dashboard.js": "text/javascript",
     "/static/icon.svg": "image/svg+xml",
 }
+_NOT_FOUND: Final = "This page does not exist."
 
 
 class Dashboard:
@@ -100,7 +101,9 @@ class Dashboard:
         self._policy = policy
         self._api = JobApi(source, policy, broker)
         # A single route, so that no view can be reached without the access checks.
-        self._router = Router([Route("/{path:path}", self._handle, methods=["GET", "POST"])])
+        route = Route("/{path:path}", self._handle)
+        route.methods = None  # all of them, because the allowed methods depend on the path
+        self._router = Router([route])
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection."""
@@ -118,10 +121,12 @@ class Dashboard:
     async def _handle(self, request: Request) -> Response:
         context = Context(self.shared, request)
         try:
-            self._policy.check_host(request)
+            if not _is_health_check_without_host(context):
+                self._policy.check_host(request)
             response = await self._dispatch(context)
         except HTTPException as error:
             response = _error_page(context, error.status_code, error.detail)
+            response.headers.update(error.headers or {})
         except errors.EmbedqError as error:
             response = await security.run_blocking(request, partial(_report, context, error))
         except ClientDisconnect:
@@ -135,6 +140,10 @@ class Dashboard:
 
     async def _dispatch(self, context: Context) -> Response:
         request, policy = context.request, self._policy
+        if request.method == "OPTIONS":
+            return Response(headers={"Allow": ", ".join(_methods_of(context.path))})
+        if request.method not in {"GET", "HEAD", "POST"}:
+            raise _wrong_method(context.path)
         if context.path in _STATIC_TYPES:
             return _static_file(context)
         is_post = request.method == "POST"
@@ -173,10 +182,9 @@ class Dashboard:
         elif path in PAGES:
             view = None if is_post else PAGES[path]
         else:
-            raise HTTPException(HTTPStatus.NOT_FOUND, "This page does not exist.")
+            raise HTTPException(HTTPStatus.NOT_FOUND, _NOT_FOUND)
         if view is None:
-            text = f"This URL accepts only {'GET' if is_post else 'POST'} requests."
-            raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text)
+            raise _wrong_method(path)
         return view
 
     def _sign_in(self, context: Context) -> Response:
@@ -199,6 +207,28 @@ class Dashboard:
 def is_route(path: str) -> bool:
     """Return whether the dashboard serves a path."""
     return any(path in each for each in (PAGES, ACTIONS, _STATIC_TYPES, {"/healthz", "/logout"}))
+
+
+def _methods_of(path: str) -> list[str]:
+    """Return the HTTP methods of a route, or raise a 404 for another path."""
+    if not is_route(path):
+        raise HTTPException(HTTPStatus.NOT_FOUND, _NOT_FOUND)
+    if path == "/logout" or (path in ACTIONS and ACTIONS[path][0] is None):
+        return ["POST", "OPTIONS"]
+    return ["GET", "HEAD", "POST", "OPTIONS"] if path in ACTIONS else ["GET", "HEAD", "OPTIONS"]
+
+
+def _wrong_method(path: str) -> HTTPException:
+    methods = ", ".join(_methods_of(path))
+    text = f"This URL accepts only these methods: {methods}."
+    return HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"Allow": methods})
+
+
+def _is_health_check_without_host(context: Context) -> bool:
+    """HAProxy checks with HTTP/1.0. DNS rebinding needs a browser, which always sends Host."""
+    request = context.request
+    is_health = context.path == "/healthz" and request.method in {"GET", "HEAD"}
+    return "host" not in request.headers and (is_health or request.method == "OPTIONS")
 
 
 def _url_after_sign_in(context: Context) -> str:

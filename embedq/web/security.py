@@ -76,7 +76,10 @@ class AccessPolicy:
 
     def check_host(self, request: Request) -> None:
         """Reject unknown host names. This prevents DNS rebinding, which cannot use an address."""
-        match = _HOST.fullmatch(request.headers.get("host", "").lower())
+        if "host" not in request.headers:
+            text = "The request has no Host header. Configure the client or proxy to send one."
+            raise HTTPException(HTTPStatus.BAD_REQUEST, text)
+        match = _HOST.fullmatch(request.headers["host"].lower())
         name = "" if match is None else match[1] or match[2]
         if not (name and (_is_ip(name) or any(fnmatchcase(name, each) for each in self._hosts))):
             raise HTTPException(
@@ -131,9 +134,10 @@ class AccessPolicy:
     def check_csrf(self, request: Request, form: Mapping[str, str]) -> None:
         """Reject a POST request that did not come from a dashboard page or a Bearer client."""
         host = request.headers["host"].lower()
-        origins = [None, f"https://{host}"]  # a proxy may terminate TLS
+        # A proxy may terminate TLS, and may add the default port, which browsers omit.
+        origins = [None, f"https://{host}", f"https://{host.removesuffix(':443')}"]
         if request.scope["scheme"] == "http":
-            origins.append(f"http://{host}")
+            origins += [f"http://{host}", f"http://{host.removesuffix(':80')}"]
         site = request.headers.get("sec-fetch-site", "none")
         if request.headers.get("origin") not in origins or site not in {"same-origin", "none"}:
             raise HTTPException(
