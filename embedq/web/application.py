@@ -11,7 +11,7 @@ from typing import Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.responses import JSONResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route, Router
 from starlette.types import Receive, Scope, Send
 
@@ -23,6 +23,7 @@ from embedq.web import security
 from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState
 from embedq.web.declarations import Declarations
+from embedq.web.sign_outs import SignOuts
 from embedq.web.source import Source
 from embedq.web.views import (
     dead_letters,
@@ -86,6 +87,7 @@ _STATIC_TYPES: Final = {
     "/static/dashboard.js": "text/javascript",
     "/static/icon.svg": "image/svg+xml",
 }
+_SESSION_PATHS: Final = {"/session", "/logout"}
 _NOT_FOUND: Final = "This page does not exist."
 
 
@@ -99,6 +101,7 @@ class Dashboard:
         self._declarations = None if broker is None else Declarations(broker)
         self.shared = SharedState(source, policy)
         self._policy = policy
+        self._sign_outs = SignOuts(source, read_only=policy.read_only)
         self._api = JobApi(source, policy, broker)
         # A single route, so that no view can be reached without the access checks.
         route = Route("/{path:path}", self._handle)
@@ -134,7 +137,7 @@ class Dashboard:
         response.headers.update(security.SECURITY_HEADERS)
         response.headers.setdefault("Cache-Control", "no-store")
         has_cookie = request.cookies.get(security.CSRF_COOKIE) == context.csrf
-        if response.media_type == "text/html" and not has_cookie:
+        if response.media_type in {"text/html", "application/json"} and not has_cookie:
             security.set_cookie(request, response, security.CSRF_COOKIE, context.csrf)
         return response
 
@@ -153,19 +156,41 @@ class Dashboard:
         is_api = context.path in {"/metrics", "/healthz"}
         if policy.uses_token and "token" in context.params and not is_api:
             return self._sign_in(context)
-        allowed = policy.is_token(context.params.get("token", "")) or await policy.authenticate(
-            request
-        )
+        if context.path == "/logout" and is_post:  # also while the database is unavailable
+            return await security.run_blocking(request, partial(self._sign_out, context))
+        return await self._serve(context, is_post=is_post)
+
+    async def _serve(self, context: Context, *, is_post: bool) -> Response:
+        """Authenticate a request that has passed the other checks, and run its view."""
+        request = context.request
+        allowed = await self._authenticate(context)
         context.authenticated = allowed is True
         if context.path == "/healthz":
             return await security.run_blocking(request, partial(monitoring.health, context))
         if not context.authenticated:
             return allowed if isinstance(allowed, Response) else self._deny(context)
+        if context.path == "/session" and not is_post:  # see `submitText` in dashboard.js
+            return JSONResponse({"csrf": context.csrf})
         view = self._view(context.path, is_post=is_post)
         return await security.run_blocking(request, partial(self._run, view, context))
 
+    async def _authenticate(self, context: Context) -> bool | Response:
+        request = context.request
+        if (session := self._policy.session_of(request)) is not None:
+            is_signed_out = partial(self._sign_outs.contains, session)
+            try:
+                context.has_session = not await security.run_blocking(request, is_signed_out)
+            except errors.EmbedqError:
+                # Only the error page follows. It can reload itself, and offers to sign out.
+                context.authenticated = True
+                context.has_session = True
+                raise
+        if context.has_session or self._policy.is_token(context.params.get("token", "")):
+            return True
+        return await self._policy.authenticate(request)
+
     def _run(self, view: View, context: Context) -> Response:
-        if self._declarations is not None and view is not _sign_out:
+        if self._declarations is not None:
             self._declarations.store(context)
         if context.request.method == "POST":  # an action can open and close the database
             return view(context)
@@ -177,8 +202,8 @@ class Dashboard:
             if self._policy.read_only:
                 raise HTTPException(HTTPStatus.FORBIDDEN, "This dashboard is read-only.")
             view = ACTIONS[path][is_post]
-        elif path == "/logout":
-            view = _sign_out if is_post else None
+        elif path in _SESSION_PATHS:  # `_dispatch` has handled the allowed methods
+            view = None
         elif path in PAGES:
             view = None if is_post else PAGES[path]
         else:
@@ -195,6 +220,16 @@ class Dashboard:
         self._policy.start_session(context.request, response)
         return response
 
+    def _sign_out(self, context: Context) -> Response:
+        request = context.request
+        session = self._policy.session_of(request)
+        if session is None or self._sign_outs.add(session):
+            response = context.redirect("/")
+        else:
+            response = context.render("login.html", target=context.url("/"), unstored=True)
+        security.set_cookie(request, response, security.session_cookie(request), "")
+        return response
+
     def _deny(self, context: Context) -> Response:
         if not self._policy.uses_token:
             raise HTTPException(HTTPStatus.FORBIDDEN, "You do not have access to this dashboard.")
@@ -206,7 +241,8 @@ class Dashboard:
 
 def is_route(path: str) -> bool:
     """Return whether the dashboard serves a path."""
-    return any(path in each for each in (PAGES, ACTIONS, _STATIC_TYPES, {"/healthz", "/logout"}))
+    routes = PAGES, ACTIONS, _STATIC_TYPES, _SESSION_PATHS, {"/healthz"}
+    return any(path in each for each in routes)
 
 
 def _methods_of(path: str) -> list[str]:
@@ -235,12 +271,6 @@ def _url_after_sign_in(context: Context) -> str:
     if context.path not in PAGES:  # an arbitrary path, such as //example.org, could be off-site
         return context.url("/")
     return context.url(context.path, **{**context.request.query_params, "token": None})
-
-
-def _sign_out(context: Context) -> Response:
-    response = context.redirect("/")
-    security.set_cookie(context.request, response, security.session_cookie(context.request), "")
-    return response
 
 
 def _status_of(error: errors.EmbedqError) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 from http import HTTPStatus
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, quote
 
 from starlette.concurrency import run_in_threadpool
@@ -44,6 +44,13 @@ _SESSION_S: Final = 30 * 86_400
 #: A key in the ASGI scope of a request that is handled without an event loop.
 BLOCKING: Final = "embedq.blocking"
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?", re.ASCII)
+
+
+class Session(NamedTuple):
+    """A sign-in with the token. `issued` is its time in seconds since the epoch."""
+
+    id: str
+    issued: int
 
 
 class AccessPolicy:
@@ -104,25 +111,31 @@ class AccessPolicy:
         """Return whether the API may access the job with this name."""
         return bool(job) and any(fnmatchcase(job, each) for each in self._api_jobs)
 
-    def has_session(self, request: Request) -> bool:
-        """Return whether the browser has signed in with the current token within 30 days."""
-        cookie = request.cookies.get(session_cookie(request), "")
-        issued = cookie.partition(".")[0]
-        is_signed = self.uses_token and _equal(cookie, self._session(issued))
-        return is_signed and SystemClock().time() - int(issued) < _SESSION_S
+    def session_of(self, request: Request) -> Session | None:
+        """Return the browser's session, if it is signed by the current token and has not expired.
 
-    def _session(self, issued: str) -> str:
-        key, text = (self._token or "").encode(), f"embedq session {issued}".encode()
-        return f"{issued}.{hmac.new(key, text, 'sha256').hexdigest()}"
+        It grants access only if it was not signed out; see `SignOuts`.
+        """
+        cookie = request.cookies.get(session_cookie(request), "")
+        session_id = cookie.partition(".")[0]
+        if not (self.uses_token and _equal(cookie, self._signed(session_id))):
+            return None
+        issued = int(session_id.partition("-")[0])
+        return Session(session_id, issued) if issued >= oldest_valid_session() else None
+
+    def _signed(self, session_id: str) -> str:
+        key = (self._token or "").encode()
+        text = f"embedq session {session_id}".encode()
+        return f"{session_id}.{hmac.new(key, text, 'sha256').hexdigest()}"
 
     def start_session(self, request: Request, response: Response) -> None:
         """Sign the browser in. The cookie is derived from the token but does not contain it."""
-        cookie = self._session(str(int(SystemClock().time())))
+        cookie = self._signed(f"{int(SystemClock().time())}-{secrets.token_hex(16)}")
         set_cookie(request, response, session_cookie(request), cookie)
 
     async def authenticate(self, request: Request) -> bool | Response:
-        """Return whether the request is allowed, or the response of the `auth` function."""
-        if self._auth == "none" or self._has_bearer_token(request) or self.has_session(request):
+        """Return whether a request without a session is allowed, or the response of `auth`."""
+        if self._auth == "none" or self._has_bearer_token(request):
             return True
         if self._auth is None:
             return False
@@ -153,6 +166,11 @@ class AccessPolicy:
                 HTTPStatus.FORBIDDEN,
                 "The CSRF token is missing or incorrect. Reload the page and try again.",
             )
+
+
+def oldest_valid_session() -> int:
+    """Return the earliest `Session.issued` that has not expired."""
+    return int(SystemClock().time()) - _SESSION_S + 1
 
 
 async def run_blocking(request: Request, function: Callable[[], T]) -> T:

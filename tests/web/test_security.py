@@ -85,9 +85,9 @@ def test_session_expires_after_30_days(anonymous, monkeypatch, clock):
 
 def test_cookie_without_a_signed_time_is_rejected(anonymous, dashboard):
     anonymous.page("/", token=TOKEN)
-    issued, signature = anonymous.http.cookies["embedq_session"].split(".")
+    session, signature = anonymous.http.cookies["embedq_session"].split(".")
     without_time = hmac.new(TOKEN.encode(), b"embedq session", "sha256").hexdigest()
-    cookies = [f"{issued}.{signature}", f"{int(issued) + 1}.{signature}", without_time]
+    cookies = [f"{session}.{signature}", f"9{session}.{signature}", without_time]
     clients = [Client(dashboard, {"Cookie": f"embedq_session={each}"}) for each in cookies]
     assert [each.get("/").status_code for each in clients] == [200, 401, 401]
 

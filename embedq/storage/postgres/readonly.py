@@ -19,6 +19,7 @@ from embedq.storage.postgres.readers import ConnectionPool
 from embedq.storage.read import browse
 from embedq.storage.read.interrupted import INTERRUPTED
 from embedq.storage.read.standalone import StandaloneReader
+from embedq.storage.schema import VERSION
 from embedq.support.database_url import hide_password, with_password
 
 P = ParamSpec("P")
@@ -69,7 +70,8 @@ class PostgresReader(StandaloneReader):
         self._running_sessions = running_sessions
         self._pool = _pools.setdefault(with_password(self.path), _SharedPool(self.path))
         run = self._pool.read
-        self.meta, origin = run(_identify)
+        self.meta, origin, version = run(_identify)
+        self.needs_migration = version < VERSION
         super().__init__(run, MessageIds(self.meta["store_key"]), clock or SystemClock(), origin)
 
     def close_idle(self) -> None:
@@ -103,9 +105,10 @@ class PostgresReader(StandaloneReader):
         return self.read(run)
 
 
-def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:
-    """Return the `meta` table, and a number that changes if the schema is restored."""
-    rows = db.execute("SELECT key,value,data,document FROM meta") if schema.version_of(db) else ()
+def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int, int]:
+    """Return the `meta` table, a number that changes if the schema is restored, and its format."""
+    version = schema.version_of(db)
+    rows = db.execute("SELECT key,value,data,document FROM meta") if version else ()
     meta = {key: next((v for v in values if v is not None), None) for key, *values in rows}
     if "store_key" not in meta:  # the first host creates it after the tables
         raise InvalidOption(
@@ -114,4 +117,4 @@ def _identify(db: PostgresConnection) -> tuple[dict[str, Any], int]:
             argument="path",
         )
     query = "SELECT CAST(CAST(to_regclass('meta') AS oid) AS BIGINT)"
-    return meta, db.execute(query).fetchone()[0]
+    return meta, db.execute(query).fetchone()[0], version

@@ -55,7 +55,9 @@ class ReadOnlyStore(StandaloneReader):
         super().__init__(self._query, MessageIds(key), self.clock, real.stat().st_ino)
 
     def _identify(self, connection: sqlite3.Connection) -> dict[str, Any]:
-        if schema.version_of(connection, self.path) == 0:
+        version = schema.version_of(connection, self.path)
+        self.needs_migration = version < schema.VERSION
+        if version == 0:
             raise NotAnEmbedqFile(
                 f"{self.path} is empty: it has not been opened as a store yet",
                 hint="put a message into it first",

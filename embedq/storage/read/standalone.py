@@ -16,6 +16,8 @@ class StandaloneReader(DatabaseReader, ABC):
     path: str
     #: The `meta` table at the time when the reader was created.
     meta: dict[str, Any]
+    #: Whether the database had an earlier format at that time, which the next host migrates.
+    needs_migration: bool
 
     @abstractmethod
     def signature(self) -> object:
