@@ -6,6 +6,7 @@ const THEME_KEY = "embedq-theme";
 const REQUEST_TIMEOUT_MS = 30000;
 // A page is not updated while one of these exists.
 const IN_USE = "dialog[open], #selection :checked, #filters :focus";
+const HOME_URL = new URL("..", document.currentScript.src);
 const byId = (id) => document.getElementById(id);
 
 // The script is not deferred, so that the theme applies before the first paint.
@@ -187,9 +188,51 @@ function onClick(event) {
   }
 }
 
+// Return the browser's CSRF token, or undefined if it is not signed in. Throws in an outage.
+async function currentCsrfToken() {
+  const options = { redirect: "manual", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) };
+  const response = await fetch(new URL("session", HOME_URL), options);
+  if (response.status >= 500) throw new Error(response.statusText);
+  // An application's login can respond with a redirect, an error or a page.
+  return (await response.json().catch(() => null))?.csrf;
+}
+
+function showNotSubmitted(form, ...content) {
+  const notice = document.createElement("p");
+  Object.assign(notice, { id: "not-submitted", className: "notice warning", role: "alert" });
+  notice.append(...content);
+  byId("not-submitted")?.remove();
+  form.before(notice);
+  notice.scrollIntoView({ block: "center" });
+}
+
+// Submit a form with typed text only while the browser is signed in. A login, which can be that of
+// a framework or a proxy, would otherwise replace the page and discard the text.
+async function submitText(form, submitter) {
+  try {
+    const token = await currentCsrfToken();
+    if (token) {
+      form.elements.csrf.value = token; // its cookie can have expired with the session
+      form.submit();
+      return;
+    }
+    const link = document.createElement("a");
+    Object.assign(link, { href: HOME_URL, target: "_blank", text: "Sign in again in a new tab" });
+    const start = "Nothing was changed, because your session has ended. ";
+    showNotSubmitted(form, start, link, ", and then submit this form again.");
+  } catch {
+    showNotSubmitted(form, "Nothing was changed, because the dashboard is unavailable. Try again.");
+  }
+  if (submitter) submitter.disabled = false;
+}
+
 function onSubmit(event) {
   const { target, submitter } = event;
   if (target.method === "post" && submitter) submitter.disabled = true;
+  if (target.querySelector("textarea")) {
+    event.preventDefault();
+    submitText(target, submitter);
+  }
   if (target.matches("[data-confirm]") && submitter) {
     event.preventDefault();
     openConfirmation(`${submitter.formAction}?${new URLSearchParams(new FormData(target))}`);
