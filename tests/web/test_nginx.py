@@ -1,6 +1,5 @@
 """`embedq web --root-path` behind a real nginx."""
 
-import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -9,35 +8,19 @@ import httpx
 import pytest
 
 from embedq import Broker
-from tests.app.web_server import run_server
 from tests.processes import TIMEOUT_S, kill, line_of
 from tests.web.harness import TOKEN, fill_every_field
 from tests.web.mounts import Targets, assert_guards_hold, follow_everything
-from tests.web.nginx import LAUNCH
+from tests.web.nginx import run_nginx
 
 pytestmark = [pytest.mark.slow, pytest.mark.system]
 
-CONFIG = """
-daemon off;
-master_process off;
-pid nginx.pid;
-events {}
-http {
-    access_log off;
-    client_max_body_size 2m;
-    client_body_temp_path body;
-    proxy_temp_path proxy;
-    fastcgi_temp_path fastcgi;
-    scgi_temp_path scgi;
-    uwsgi_temp_path uwsgi;
-    server {
-        listen 127.0.0.1:LISTEN;
-        location / { return 404; }
-        location /queues/ {
-            proxy_pass UPSTREAM;
-            proxy_set_header Host $http_host;
-        }
-    }
+SERVER = """
+listen 127.0.0.1:LISTEN;
+location / { return 404; }
+location /queues/ {
+    proxy_pass UPSTREAM;
+    proxy_set_header Host $http_host;
 }
 """
 
@@ -45,9 +28,6 @@ http {
 @contextmanager
 def behind_nginx(database, *, strips_prefix):
     """Serve a database's dashboard at /queues/, and yield the URL of nginx."""
-    nginx = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
-    if nginx is None:
-        pytest.skip("nginx is not installed")
     options = ["--db", str(database), "--port", "0", "--token", TOKEN, "--root-path", "/queues/"]
     command = [sys.executable, "-m", "embedq", "web", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as web:
@@ -55,11 +35,7 @@ def behind_nginx(database, *, strips_prefix):
             url = line_of(web).split()[-1]
             assert url.endswith("/queues/")
             upstream = url.removesuffix("queues/" if strips_prefix else "/queues/")
-            (database.parent / "template").write_text(CONFIG.replace("UPSTREAM", upstream))
-            with run_server(database.parent, ["/bin/sh", "-c", LAUNCH, nginx, "PORT"]) as (
-                _,
-                port,
-            ):
+            with run_nginx(database.parent, SERVER.replace("UPSTREAM", upstream)) as port:
                 yield f"http://127.0.0.1:{port}"
         finally:
             kill(web)
