@@ -11,7 +11,7 @@ from typing import Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.responses import JSONResponse, PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route, Router
 from starlette.types import Receive, Scope, Send
 
@@ -23,6 +23,7 @@ from embedq.web import security
 from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState
 from embedq.web.declarations import Declarations
+from embedq.web.sign_outs import SignOuts
 from embedq.web.source import Source
 from embedq.web.views import (
     dead_letters,
@@ -86,6 +87,8 @@ _STATIC_TYPES: Final = {
     "/static/dashboard.js": "text/javascript",
     "/static/icon.svg": "image/svg+xml",
 }
+_SESSION_PATHS: Final = {"/session", "/logout"}
+_NOT_FOUND: Final = "This page does not exist."
 
 
 class Dashboard:
@@ -98,9 +101,12 @@ class Dashboard:
         self._declarations = None if broker is None else Declarations(broker)
         self.shared = SharedState(source, policy)
         self._policy = policy
+        self._sign_outs = SignOuts(source, read_only=policy.read_only)
         self._api = JobApi(source, policy, broker)
         # A single route, so that no view can be reached without the access checks.
-        self._router = Router([Route("/{path:path}", self._handle, methods=["GET", "POST"])])
+        route = Route("/{path:path}", self._handle)
+        route.methods = None  # all of them, because the allowed methods depend on the path
+        self._router = Router([route])
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection."""
@@ -118,10 +124,12 @@ class Dashboard:
     async def _handle(self, request: Request) -> Response:
         context = Context(self.shared, request)
         try:
-            self._policy.check_host(request)
+            if not _is_health_check_without_host(context):
+                self._policy.check_host(request)
             response = await self._dispatch(context)
         except HTTPException as error:
             response = _error_page(context, error.status_code, error.detail)
+            response.headers.update(error.headers or {})
         except errors.EmbedqError as error:
             response = await security.run_blocking(request, partial(_report, context, error))
         except ClientDisconnect:
@@ -129,12 +137,16 @@ class Dashboard:
         response.headers.update(security.SECURITY_HEADERS)
         response.headers.setdefault("Cache-Control", "no-store")
         has_cookie = request.cookies.get(security.CSRF_COOKIE) == context.csrf
-        if response.media_type == "text/html" and not has_cookie:
+        if response.media_type in {"text/html", "application/json"} and not has_cookie:
             security.set_cookie(request, response, security.CSRF_COOKIE, context.csrf)
         return response
 
     async def _dispatch(self, context: Context) -> Response:
         request, policy = context.request, self._policy
+        if request.method == "OPTIONS":
+            return Response(headers={"Allow": ", ".join(_methods_of(context.path))})
+        if request.method not in {"GET", "HEAD", "POST"}:
+            raise _wrong_method(context.path)
         if context.path in _STATIC_TYPES:
             return _static_file(context)
         is_post = request.method == "POST"
@@ -144,19 +156,41 @@ class Dashboard:
         is_api = context.path in {"/metrics", "/healthz"}
         if policy.uses_token and "token" in context.params and not is_api:
             return self._sign_in(context)
-        allowed = policy.is_token(context.params.get("token", "")) or await policy.authenticate(
-            request
-        )
+        if context.path == "/logout" and is_post:  # also while the database is unavailable
+            return await security.run_blocking(request, partial(self._sign_out, context))
+        return await self._serve(context, is_post=is_post)
+
+    async def _serve(self, context: Context, *, is_post: bool) -> Response:
+        """Authenticate a request that has passed the other checks, and run its view."""
+        request = context.request
+        allowed = await self._authenticate(context)
         context.authenticated = allowed is True
         if context.path == "/healthz":
             return await security.run_blocking(request, partial(monitoring.health, context))
         if not context.authenticated:
             return allowed if isinstance(allowed, Response) else self._deny(context)
+        if context.path == "/session" and not is_post:  # see `submitText` in dashboard.js
+            return JSONResponse({"csrf": context.csrf})
         view = self._view(context.path, is_post=is_post)
         return await security.run_blocking(request, partial(self._run, view, context))
 
+    async def _authenticate(self, context: Context) -> bool | Response:
+        request = context.request
+        if (session := self._policy.session_of(request)) is not None:
+            is_signed_out = partial(self._sign_outs.contains, session)
+            try:
+                context.has_session = not await security.run_blocking(request, is_signed_out)
+            except errors.EmbedqError:
+                # Only the error page follows. It can reload itself, and offers to sign out.
+                context.authenticated = True
+                context.has_session = True
+                raise
+        if context.has_session or self._policy.is_token(context.params.get("token", "")):
+            return True
+        return await self._policy.authenticate(request)
+
     def _run(self, view: View, context: Context) -> Response:
-        if self._declarations is not None and view is not _sign_out:
+        if self._declarations is not None:
             self._declarations.store(context)
         if context.request.method == "POST":  # an action can open and close the database
             return view(context)
@@ -168,15 +202,14 @@ class Dashboard:
             if self._policy.read_only:
                 raise HTTPException(HTTPStatus.FORBIDDEN, "This dashboard is read-only.")
             view = ACTIONS[path][is_post]
-        elif path == "/logout":
-            view = _sign_out if is_post else None
+        elif path in _SESSION_PATHS:  # `_dispatch` has handled the allowed methods
+            view = None
         elif path in PAGES:
             view = None if is_post else PAGES[path]
         else:
-            raise HTTPException(HTTPStatus.NOT_FOUND, "This page does not exist.")
+            raise HTTPException(HTTPStatus.NOT_FOUND, _NOT_FOUND)
         if view is None:
-            text = f"This URL accepts only {'GET' if is_post else 'POST'} requests."
-            raise HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text)
+            raise _wrong_method(path)
         return view
 
     def _sign_in(self, context: Context) -> Response:
@@ -185,6 +218,16 @@ class Dashboard:
             return self._deny(context)
         response = RedirectResponse(_url_after_sign_in(context), HTTPStatus.SEE_OTHER)
         self._policy.start_session(context.request, response)
+        return response
+
+    def _sign_out(self, context: Context) -> Response:
+        request = context.request
+        session = self._policy.session_of(request)
+        if session is None or self._sign_outs.add(session):
+            response = context.redirect("/")
+        else:
+            response = context.render("login.html", target=context.url("/"), unstored=True)
+        security.set_cookie(request, response, security.session_cookie(request), "")
         return response
 
     def _deny(self, context: Context) -> Response:
@@ -198,19 +241,36 @@ class Dashboard:
 
 def is_route(path: str) -> bool:
     """Return whether the dashboard serves a path."""
-    return any(path in each for each in (PAGES, ACTIONS, _STATIC_TYPES, {"/healthz", "/logout"}))
+    routes = PAGES, ACTIONS, _STATIC_TYPES, _SESSION_PATHS, {"/healthz"}
+    return any(path in each for each in routes)
+
+
+def _methods_of(path: str) -> list[str]:
+    """Return the HTTP methods of a route, or raise a 404 for another path."""
+    if not is_route(path):
+        raise HTTPException(HTTPStatus.NOT_FOUND, _NOT_FOUND)
+    if path == "/logout" or (path in ACTIONS and ACTIONS[path][0] is None):
+        return ["POST", "OPTIONS"]
+    return ["GET", "HEAD", "POST", "OPTIONS"] if path in ACTIONS else ["GET", "HEAD", "OPTIONS"]
+
+
+def _wrong_method(path: str) -> HTTPException:
+    methods = ", ".join(_methods_of(path))
+    text = f"This URL accepts only these methods: {methods}."
+    return HTTPException(HTTPStatus.METHOD_NOT_ALLOWED, text, {"Allow": methods})
+
+
+def _is_health_check_without_host(context: Context) -> bool:
+    """HAProxy checks with HTTP/1.0. DNS rebinding needs a browser, which always sends Host."""
+    request = context.request
+    is_health = context.path == "/healthz" and request.method in {"GET", "HEAD"}
+    return "host" not in request.headers and (is_health or request.method == "OPTIONS")
 
 
 def _url_after_sign_in(context: Context) -> str:
     if context.path not in PAGES:  # an arbitrary path, such as //example.org, could be off-site
         return context.url("/")
     return context.url(context.path, **{**context.request.query_params, "token": None})
-
-
-def _sign_out(context: Context) -> Response:
-    response = context.redirect("/")
-    security.set_cookie(context.request, response, security.session_cookie(context.request), "")
-    return response
 
 
 def _status_of(error: errors.EmbedqError) -> int:
