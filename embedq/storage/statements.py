@@ -306,6 +306,9 @@ META_GET = "SELECT value FROM meta WHERE key=?"
 META_GET_TEXT = f"SELECT {META_TEXT} FROM meta WHERE key=?"
 STORE_KEY = f"SELECT {META_BLOB} FROM meta WHERE key='store_key'"
 STORE_KEY_SET = replace("meta", "key", f"key,{META_BLOB}", "VALUES ('store_key',?)")
+#: The prefix of the meta keys of dashboard sessions that were signed out.
+SIGNED_OUT = "signed_out:"
+SIGN_OUTS_DELETE = f"DELETE FROM meta WHERE key>'{SIGNED_OUT}' AND key<'signed_out;' AND value<?"
 META_RANGE = "SELECT key,value FROM meta WHERE key>? AND key<?"
 META_RAISE = (
     "INSERT INTO meta(key,value) VALUES (?,?) "

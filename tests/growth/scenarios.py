@@ -257,6 +257,7 @@ def administration(d):
     d.engine.admin.set_queue_defaults({"max_crashes": 4})
     d.engine.admin.redaction_add([("name", "password")])
     d.engine.admin.redaction_clear()
+    d.engine.admin.sign_out_add("1-a", 1, 0)
     queue.purge()
 
 

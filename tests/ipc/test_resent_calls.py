@@ -222,6 +222,7 @@ DECLARATIONS = {
 }
 #: A key, a position or a final state shows that the call has run.
 KEYED = {
+    "sign_out_add": lambda _: ["1-a", 1, 0],
     "extend_dedup_keys": lambda r: (
         r.put(dedup_key="k", dedup_window_ms=60_000) and ["orders", [("k", 1 << 50)]]
     ),
