@@ -232,6 +232,18 @@ class WorkflowTracker:
         if descendants.cancel(self._db, seq, cleanup=cleanup):
             self.next_due = 0
 
+    def cancel_if_requested(self, seq: int) -> None:
+        """Have the host cancel a job that was asked to clean up and has nothing to compensate."""
+        state = journal.get_state(self._db, seq)
+        if state.cleanup != "requested" or state.continuations:
+            return
+        if not journal.has_entries(self._db, seq):
+            self._db.execute(
+                "INSERT INTO job_cancellation(seq,cleanup) VALUES (?,TRUE) ON CONFLICT DO NOTHING",
+                (seq,),
+            )
+            self.next_due = 0
+
     # Waits
 
     def finish_if_complete(self, wait: int) -> bool:

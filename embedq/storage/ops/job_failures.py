@@ -56,19 +56,22 @@ def record_failure(
     now: int,
     cause: bytes | Outcome,
     attempts: tuple[int, int] = (1, _LAST_ATTEMPT),
-) -> None:
+) -> bool:
     """Record that a job's open delivery has failed. Call it before the delivery is closed.
 
     `cause` is the encoded error, or the outcome if there is none. Nothing is recorded for other
     messages, or if the number of the open attempt is outside the inclusive range `attempts`.
+    Returns whether a failure was recorded.
     """
     row = tx.catalogue.groups.get(group)
     if row is None or row.name != JOB_GROUP:
-        return
+        return False
     error = _WITHOUT_ERROR.get(cause, _NO_ERROR).encode() if isinstance(cause, int) else cause
     cursor = tx.execute(_RECORD, (now, error, row.queue, seq, group, *attempts))
-    if cursor.rowcount:
-        _trim(tx, seq, cursor.lastrowid or 0)
+    if not cursor.rowcount:
+        return False
+    _trim(tx, seq, cursor.lastrowid or 0)
+    return True
 
 
 def move_failures(tx: Transaction, letter: DeadRow, new: int) -> None:
