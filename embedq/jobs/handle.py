@@ -22,6 +22,7 @@ from embedq.errors import (
     JobNotFound,
     UnknownMessage,
     UsageError,
+    invalid_value,
     short_repr,
 )
 from embedq.ids import MessageIds, is_outbox_id
@@ -263,11 +264,18 @@ class JobHandle(Serializable, Generic[R]):
         self._record()  # raises JobNotFound
         return False
 
-    def signal(self, name: str, value: object = None, *, dedup_key: str | None = None) -> bool:
+    def signal(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        dedup_key: str | None = None,
+        replace: bool = False,
+    ) -> bool:
         """Send a value to the job's `wait_for` or `first`. It is kept until the job waits.
 
-        A job receives one value per name. Only a failed job accepts a replacement or a late
-        signal, which its redrive then uses.
+        A job receives one value per name. Only a failed job accepts a late signal or, with
+        `replace`, another value, which its redrive then uses.
 
         Args:
             name: The name of the signal.
@@ -275,7 +283,8 @@ class JobHandle(Serializable, Generic[R]):
                 standard types, as the result of a job does.
             dedup_key: Identifies the event. For 30 days, or the queue's `dedup_window` if that is
                 longer, a signal with the same name and key returns True and has no effect, also
-                after `continue_as` or the job's end. A signal with a new key replaces no value.
+                after `continue_as` or the job's end.
+            replace: Correct the value that a failed job has, also under the same `dedup_key`.
 
         Returns:
             True once the signal is durable. False if the job has succeeded or was cancelled, the
@@ -291,8 +300,11 @@ class JobHandle(Serializable, Generic[R]):
         suspension.check_signal(name, data, backend.limits)
         if dedup_key is not None:
             check_key(dedup_key, "dedup_key")
-        outcome = backend.admin.job_signal(self._stored_seq(), name, data, dedup_key)
-        return existing(outcome, self.id).is_received
+        if not isinstance(replace, bool):
+            raise invalid_value("replace", replace, "True or False")
+        seq = self._stored_seq()
+        outcome = backend.admin.job_signal(seq, name, data, dedup_key, replace=replace)
+        return existing(outcome, self.id).is_accepted
 
     asignal = async_variant(signal)
     alogs = async_variant(logs)

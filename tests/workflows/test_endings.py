@@ -387,7 +387,7 @@ def test_failed_job_accepts_a_signal_for_its_redrive(app, box, first):
         handle.signal("n", first)
     box.advance("1h")
     assert handle.status().error.type.endswith("InvalidPayload" if first else "TimeoutError")
-    assert handle.signal("n", 5)
+    assert handle.signal("n", 5, replace=bool(first))
     app.queue("job").dead.redrive(all=True)
     assert handle.result() == 5
 
@@ -485,7 +485,7 @@ def test_failed_job_accepts_no_signal_for_a_wait_that_it_has_passed(app, box, fi
     if first:
         handle.signal("n", first)
     box.advance("1h")
-    assert not handle.signal("n", 5)
+    assert not handle.signal("n", 5, replace=True)
     app.jobs.redrive([handle.id])
     box.run_until_idle()
     assert handle.status().state == "failed"

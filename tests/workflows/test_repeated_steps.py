@@ -120,7 +120,7 @@ def test_signal_stays_final_while_an_earlier_step_is_unfinished(app, box):
     handle = job.enqueue()
     handle.signal("amount", 5)
     assert redrive(app, box, failed(box, handle), reopen=["sign"]).state == "failed"
-    assert not handle.signal("amount", 6)
+    assert not handle.signal("amount", 6, replace=True)
 
 
 def test_job_in_its_cleanup_repeats_no_finished_step(app, box):

@@ -61,7 +61,7 @@ def test_failed_job_accepts_a_correction_and_keeps_its_keys_in_a_redrive(app, bo
         box.run_until_idle()
     assert handle.status().state == "failed"
     for value, key in [(2, "second"), (9, "first"), ("two", "second")]:
-        assert handle.signal("paid", value, dedup_key=key)
+        assert handle.signal("paid", value, dedup_key=key, replace=True)
     app.jobs.redrive([handle.id])
     box.run_until_idle()
     [redriven] = app.jobs.list(state="suspended")
@@ -119,7 +119,7 @@ def test_event_of_the_wrong_type_is_corrected_before_the_next_is_accepted(
     assert handle.signal("paid", "one", dedup_key="first")
     box.run_until_idle()
     assert not handle.signal("paid", 2, dedup_key="second")
-    assert handle.signal("paid", 1, dedup_key=correction_key)
+    assert handle.signal("paid", 1, dedup_key=correction_key, replace=True)
     app.jobs.redrive([handle.id])
     for value, key in [(1, "first"), (2, "second")]:
         box.run_until_idle()

@@ -129,7 +129,7 @@ def test_json_repeats_the_event_of_a_signal_with_types(app):
     handle = waiting(app)
     handle.signal("x", {7: b"a"}, dedup_key="event")
     outcome = actions.signal(app.backend, handle.id, "x", b'{"7": "YQ=="}', "event")
-    assert outcome.name == "REPEATED"
+    assert outcome.name == "DUPLICATE"
 
 
 def test_size_limits_count_the_json(app):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from enum import IntEnum
 from hashlib import blake2b
 from typing import Final
 
@@ -14,30 +13,15 @@ from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.suspension import check_signal
 from embedq.storage.ops import Op, SaveSignal, Transaction
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET
+from embedq.storage.ops.workflows import SignalOutcome
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.workflows import get_signal
 from embedq.support.stored_result import plain_json
 
+__all__ = ["SignalOutcome", "send_signal"]
+
 #: Longer than the time for which the providers of webhooks commonly repeat an event.
 _KEY_WINDOW_MS: Final = 30 * 86_400_000
-
-
-class SignalOutcome(IntEnum):
-    """The result of a signal. Only `STORED` changes the job or records the key."""
-
-    REFUSED = 0
-    STORED = 1
-    #: The key was used with this value. Without a key, the job already has this value.
-    REPEATED = 2
-    #: The key was used with another value.
-    KEY_REUSED = 3
-    #: The key is new, but the job's current run already has this value.
-    VALUE_PRESENT = 4
-
-    @property
-    def is_received(self) -> bool:
-        """Whether the job has received the signal or its key, now or earlier."""
-        return self in {SignalOutcome.STORED, SignalOutcome.REPEATED, SignalOutcome.KEY_REUSED}
 
 
 class _SaveKeyedSignal(Op, msgspec.Struct):
@@ -47,7 +31,6 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
     key: str
     queue: int
     expires: int
-    replace: bool
     outcome: SignalOutcome | None = None
 
     def execute(self, tx: Transaction) -> None:
@@ -59,19 +42,17 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
         signal = self.signal
         if self._is_known(tx, signal.value):
             return SignalOutcome.REPEATED
-        is_known = self._is_known(tx, b"")
-        signal.is_new_event = not (is_known or self.replace)
-        if is_known:
+        if self._is_known(tx, b""):
             # A failed job accepts a correction of the value that was sent with this key.
-            stored = job.state == "failed" and get_signal(tx.connection, job.seq, signal.name)
+            may_replace = signal.replace and job.state == "failed"
+            stored = may_replace and get_signal(tx.connection, job.seq, signal.name)
             if not (stored and self._is_known(tx, stored)):
                 return SignalOutcome.KEY_REUSED
-        signal.execute(tx)
-        if not signal.is_stored:
-            return SignalOutcome.VALUE_PRESENT if signal.accepted else SignalOutcome.REFUSED
-        for value in (b"", signal.value):
-            tx.execute(DEDUP_SET, (self.queue, self._row_key(value), job.seq, self.expires))
-        return SignalOutcome.STORED
+        outcome = signal.save(tx, job)
+        if outcome.is_stored:
+            for value in (b"", signal.value):
+                tx.execute(DEDUP_SET, (self.queue, self._row_key(value), job.seq, self.expires))
+        return SignalOutcome.VALUE_PRESENT if outcome is SignalOutcome.REPEATED else outcome
 
     def _is_known(self, tx: Transaction, value: bytes) -> bool:
         arguments = (self.queue, self._row_key(value), self.signal.now)
@@ -90,32 +71,18 @@ def send_signal(
 ) -> SignalOutcome | None:
     """Implement `Admin.job_signal`."""
     check_signal(name, value, engine.limits)
-    if key is None:
-        return _send_without_key(engine, seq, name, value)
     now, read = engine.now_ms(), engine.reader.read
-    job = read(job_queries.locate, seq, now)
-    if job is None or (queue := engine.queues.get(job.queue)) is None:
-        return None
-    op = _SaveKeyedSignal(
-        SaveSignal(seq, name, value, now),
-        f"{read(job_queries.first_seq, seq)} {key}",
-        queue.id,
-        now + max(_KEY_WINDOW_MS, queue.policy.dedup_window_ms),
-        replace,
-    )
-    outcome = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.outcome)
-    return None if outcome is None else SignalOutcome(outcome)
-
-
-def _send_without_key(engine: Core, seq: int, name: str, value: bytes) -> SignalOutcome | None:
-    op = SaveSignal(seq, name, value, engine.now_ms())
-
-    def result() -> SignalOutcome | None:
-        if op.accepted is None:
+    signal = SaveSignal(seq, name, value, now, replace)
+    op: SaveSignal | _SaveKeyedSignal = signal
+    if key is not None:
+        job = read(job_queries.locate, seq, now)
+        if job is None or (queue := engine.queues.get(job.queue)) is None:
             return None
-        if op.is_stored:
-            return SignalOutcome.STORED
-        return SignalOutcome.REPEATED if op.accepted else SignalOutcome.REFUSED
-
-    outcome = commit_once(engine, StoreOnlyTask(op, len(value)), result)
+        op = _SaveKeyedSignal(
+            signal,
+            f"{read(job_queries.first_seq, seq)} {key}",
+            queue.id,
+            now + max(_KEY_WINDOW_MS, queue.policy.dedup_window_ms),
+        )
+    outcome = commit_once(engine, StoreOnlyTask(op, len(value)), lambda: op.outcome)
     return None if outcome is None else SignalOutcome(outcome)

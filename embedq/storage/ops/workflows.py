@@ -7,6 +7,7 @@ Resuming a job too early is harmless: it runs up to its open wait and is suspend
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from operator import itemgetter
 from typing import TYPE_CHECKING
 from zlib import crc32
@@ -232,32 +233,74 @@ class LinkChildren(Op, msgspec.Struct):
         )
 
 
+class SignalOutcome(IntEnum):
+    """The result of a signal. Only one that `is_stored` changes the job or records its key."""
+
+    #: The job has succeeded or was cancelled.
+    JOB_ENDED = 0
+    #: A wait has received the signal.
+    RECEIVED = 1
+    #: The key was used with this value. Without a key, the job already has this value.
+    REPEATED = 2
+    #: The key was used with another value.
+    KEY_REUSED = 3
+    #: The key is new, but the job's current run already has this value.
+    VALUE_PRESENT = 4
+    #: No wait has the name yet.
+    KEPT = 5
+    #: A `first` with the name has ended, so only a later wait can read the signal.
+    LATE = 6
+    KEPT_FOR_REDRIVE = 7
+    REPLACED = 8
+    #: A step, a sleep or a gather has the name.
+    NAME_USED = 9
+    #: The wait has timed out or was interrupted.
+    WAIT_ENDED = 10
+    #: The job has another value, which cannot be replaced.
+    OTHER_VALUE = 11
+    #: The failed job has another value, which only a signal with `replace` changes.
+    NEEDS_REPLACE = 12
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether this signal has changed the job."""
+        return self in {
+            SignalOutcome.RECEIVED,
+            SignalOutcome.KEPT,
+            SignalOutcome.LATE,
+            SignalOutcome.KEPT_FOR_REDRIVE,
+            SignalOutcome.REPLACED,
+        }
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the job has the signal or its key, since now or earlier."""
+        return self.is_stored or self in {SignalOutcome.REPEATED, SignalOutcome.KEY_REUSED}
+
+
 class SaveSignal(Op, msgspec.Struct):
     """Store a signal and resume the job that waits for it.
 
-    Result: `accepted`, whether the job has this signal now, or None if the job does not exist.
-    `is_stored` is False if the job had it before. A signal that `is_new_event` replaces no value,
-    because the sender of that value has had its confirmation and does not send it again.
+    A failed job's value is replaced only with `replace`, because the sender of that value has had
+    its confirmation and does not send it again. Result: `outcome`, or None without the job.
     """
 
     seq: int
     name: str
     value: bytes
     now: int
-    is_new_event: bool = False
-    accepted: bool | None = None
-    is_stored: bool = False
+    replace: bool = False
+    outcome: SignalOutcome | None = None
 
     def execute(self, tx: Transaction) -> None:
+        job = job_queries.locate(tx.connection, self.seq, self.now)
+        self.outcome = None if job is None else self.save(tx, job)
+
+    def save(self, tx: Transaction, job: job_queries.JobLocation) -> SignalOutcome:
+        """Store the signal if `job` accepts it."""
         db = tx.connection
-        job = job_queries.locate(db, self.seq, self.now)
-        self.is_stored = False
-        if job is None:
-            self.accepted = None
-            return
-        self.accepted = False
         if job.state in {"succeeded", "cancelled"}:
-            return
+            return SignalOutcome.JOB_ENDED
         named = workflow_queries.get_wait(db, job.seq, self.name)
         stored = workflow_queries.get_signal(db, job.seq, self.name)
         races = workflow_queries.races_for_signal(db, job.seq, self.name)
@@ -269,15 +312,29 @@ class SaveSignal(Op, msgspec.Struct):
             readers.append(named)
             is_late = not self._is_pending(named)
         if not waits and self._is_name_used(tx, job.seq, named):
-            return  # the job can never read the signal
-        replaces = self._accepts_correction(tx, job, readers)
-        if self.is_new_event and stored is not None:
-            replaces = False
-        if not replaces and (stored is not None or is_late):
-            old, new = map(stored_result.plain_json, (stored or b"", self.value))
-            self.accepted = without_marks(old) == without_marks(new)
-            return
+            return SignalOutcome.NAME_USED
+        is_correctable = self._accepts_correction(tx, job, readers)
+        if stored is not None and not (is_correctable and self.replace):
+            old, new = map(stored_result.plain_json, (stored, self.value))
+            if without_marks(old) == without_marks(new):
+                return SignalOutcome.REPEATED
+            return SignalOutcome.NEEDS_REPLACE if is_correctable else SignalOutcome.OTHER_VALUE
+        if is_late and not is_correctable:
+            return SignalOutcome.WAIT_ENDED
         self._store(tx, job, waits)
+        return self._new_outcome(tx, job, waits) if stored is None else SignalOutcome.REPLACED
+
+    def _new_outcome(
+        self, tx: Transaction, job: job_queries.JobLocation, waits: list[WaitRecord]
+    ) -> SignalOutcome:
+        """Return the outcome of a new signal, given the `waits` for it before it was stored."""
+        if job.state == "failed":
+            return SignalOutcome.KEPT_FOR_REDRIVE
+        if any(self._is_pending(each) and not each.abandoned for each in waits):
+            return SignalOutcome.RECEIVED
+        if workflow_queries.has_race_for_signal(tx.connection, job.seq, self.name):
+            return SignalOutcome.LATE
+        return SignalOutcome.KEPT
 
     def _is_name_used(self, tx: Transaction, seq: int, named: WaitRecord | None) -> bool:
         """Return whether a step, or a wait for something else, has the signal's name."""
@@ -300,8 +357,6 @@ class SaveSignal(Op, msgspec.Struct):
     ) -> None:
         """Store the signal, and pass it to those of `waits` that can still receive it."""
         tx.execute(_SAVE_SIGNAL, (job.seq, self.name, self.now, crc32(self.value), self.value))
-        self.accepted = True
-        self.is_stored = True
         for wait in waits:
             if wait.state != "open":
                 continue

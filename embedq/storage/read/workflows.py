@@ -180,6 +180,12 @@ def races_for_signal(db: Connection, seq: int, name: str) -> list[WaitRecord]:
     return [wait for wait in map(wait_record, rows) if name in wait.awaited_signals]
 
 
+def has_race_for_signal(db: Connection, seq: int, name: str) -> bool:
+    """Return whether any `first` of a job, even one that has ended, lists a signal."""
+    query = "SELECT DISTINCT signals FROM job_wait WHERE seq=? AND signals IS NOT NULL"
+    return any(name in msgspec.json.decode(row[0]) for row in db.execute(query, (seq,)).fetchall())
+
+
 def ended_in_order(db: Connection, seq: int) -> list[WaitRecord]:
     """Return the waits that have ended and have no turn yet, in the order of their ends.
 

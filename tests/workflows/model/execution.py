@@ -32,7 +32,7 @@ class SandboxExecution:
         self.sandbox.advance(seconds)
 
     def signal(self, path, name, value):
-        return self.handle(path).signal(name, value)
+        return self.handle(path).signal(name, value, replace=True)
 
     def cancel(self, path):
         return self.handle(path).cancel()
