@@ -9,6 +9,7 @@ from typing import Final
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.resumption import can_compensate, run_due
 from embedq.broker.jobs.run_now import run_now
+from embedq.broker.jobs.still_running import still_running
 from embedq.broker.purge import PurgeTask
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
@@ -23,6 +24,10 @@ from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 _TIMED_OUT: Final = (
     "the attempt has exceeded its timeout, but the job keeps its keys until its function returns; "
     "restart its process, or cancel the job with force to free the keys"
+)
+_STILL_RUNNING: Final = (
+    "the job is cancelled, but its function is still running; it can have effects until it "
+    "returns, and its result is discarded"
 )
 _FINISHING_WRITE: Final = (
     "the call stops when its Spark write has finished, because cancelling the write could lose "
@@ -43,6 +48,12 @@ def observe_job(engine: Core, seq: int) -> JobRecord | None:
             record = get_job(engine, seq)
         if record is not None and has_timed_out(engine, record.queue, record.seq):
             record.warnings = {**record.warnings, _TIMED_OUT: False}
+    if record is not None and record.was_cancelled_while_running:
+        record.is_still_running = bool(
+            still_running([record], engine.process_registry.processes())
+        )
+        if record.is_still_running:
+            record.warnings = {**record.warnings, _STILL_RUNNING: False}
     if record is not None and engine.finishing_writes.get(record.seq, -inf) > engine.monotonic():
         record.warnings = {**record.warnings, _FINISHING_WRITE: False}
     return record
