@@ -29,7 +29,7 @@ public class Client {
             String job = api(args[2] + "/jobs", "refund-17", "{\"job\": \"shop.refund\", \"args\": [17]}");
             // The standard library has no JSON parser.
             String id = Pattern.compile("\"id\": ?\"(\\w+)\"").matcher(job).results().findFirst().orElseThrow().group(1);
-            api(args[2] + "/jobs/" + id + "/signals/approval?replace=false", "approval-17", "true");
+            api(args[2] + "/jobs/" + id + "/signals/approval", "approval-17", "true");
             System.out.println(id);
         }
     }

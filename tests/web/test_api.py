@@ -667,20 +667,18 @@ def test_refusal_of_a_failed_job_says_how_to_correct_its_signal(broker, api):
     assert_problem(api.signal(job_id, "paid", 1, query="?replace=false"), 409)
     refused = api.signal(job_id, "paid", 1, "event-2", "?replace=false")
     assert_problem(refused, 409)
-    assert "use that event's key" in refused.json()["detail"]
-    assert api.signal(job_id, "paid", 1, "event-1", "?replace=false").json()["duplicate"] is False
+    assert "add ?replace=true" in refused.json()["detail"]
+    assert api.signal(job_id, "paid", 1, "event-1", "?replace=true").json()["duplicate"] is False
     broker.jobs.redrive([job_id])
     assert api.status(job_id, wait=20)["result"] == 1
 
 
-@pytest.mark.parametrize("query", ["", "?replace=true"])
-def test_client_with_a_new_key_for_each_request_can_correct_a_signal(broker, api, caplog, query):
+def test_client_with_a_new_key_for_each_request_can_correct_a_signal(broker, api):
     broker.job(name="shop.typed")(lambda: embedq.wait_for("paid", int))
     job_id = api.enqueue("shop.typed").json()["id"]
     api.signal(job_id, "paid", "one", "request-1")
     assert api.status(job_id, wait=20)["state"] == "failed"
-    assert api.signal(job_id, "paid", 1, "request-2", query).status_code == 200
-    assert "replace=false" in caplog.text
+    assert api.signal(job_id, "paid", 1, "request-2", "?replace=true").status_code == 200
     broker.jobs.redrive([job_id])
     assert api.status(job_id, wait=20)["result"] == 1
 

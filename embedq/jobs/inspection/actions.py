@@ -15,8 +15,16 @@ from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.jobs.signal_keys import SignalOutcome
 from embedq.broker.jobs.suspension import check_signal
-from embedq.errors import InvalidOption, InvalidPayload, JobError, UnknownMessage, short_repr
+from embedq.errors import (
+    InvalidName,
+    InvalidOption,
+    InvalidPayload,
+    JobError,
+    UnknownMessage,
+    short_repr,
+)
 from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.inspection.outcomes import ActionOutcome
 from embedq.names import check_key
 from embedq.platform.shell import quote
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES, JobRecord
@@ -24,6 +32,15 @@ from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES, 
 #: Redacts names of waits and steps, given the seq of their job.
 Hide = Callable[[int, list[str]], list[str]]
 _NAMES_SHOWN: Final = 50
+_ACCEPTED_SIGNALS: Final = {
+    SignalOutcome.RECEIVED: ActionOutcome.RECEIVED,
+    SignalOutcome.KEPT: ActionOutcome.KEPT,
+    SignalOutcome.LATE: ActionOutcome.LATE,
+    SignalOutcome.KEPT_FOR_REDRIVE: ActionOutcome.KEPT_FOR_REDRIVE,
+    SignalOutcome.REPLACED: ActionOutcome.REPLACED,
+    SignalOutcome.REPEATED: ActionOutcome.DUPLICATE,
+    SignalOutcome.VALUE_PRESENT: ActionOutcome.DUPLICATE,
+}
 
 
 class _Job(NamedTuple):
@@ -91,6 +108,43 @@ def cancel_with_cleanup(backend: Backend, seqs: Sequence[int]) -> list[int]:
         if record is not None and record.accepts_cleanup:
             accepted.append(seq)
     return sorted(accepted)
+
+
+def cancel_one(
+    backend: Backend, job_id: str, *, force: bool = False, cleanup: bool = False
+) -> tuple[ActionOutcome, JobRecord]:
+    """Cancel a job, and return what has happened and its new record. Raises JobNotFound."""
+    seq = job_seq(backend.ids, job_id, backend.admin.outbox_job)
+    record = existing(backend.admin.job_get(seq), job_id)
+    if record.state == "cancelled":
+        return ActionOutcome.ALREADY_CANCELLED, record
+    record = existing(backend.admin.job_cancel(seq, force=force, cleanup=cleanup), job_id)
+    if record.was_cancelled_while_running:
+        outcome = ActionOutcome.CANCELLED_WHILE_RUNNING
+    elif record.state == "cancelled":
+        outcome = ActionOutcome.CANCELLED
+    elif record.state == "succeeded":
+        outcome = ActionOutcome.HAS_SUCCEEDED
+    elif record.state == "failed":
+        outcome = ActionOutcome.HAS_FAILED
+    elif not cleanup:
+        outcome = ActionOutcome.WAS_RUNNING
+    elif record.cleanup == "requested":
+        outcome = ActionOutcome.CLEANUP_PENDING
+    else:
+        outcome = ActionOutcome.CLEANUP_STARTED
+    return outcome, record
+
+
+def run_one_now(backend: Backend, job_id: str) -> ActionOutcome:
+    """Like `run_now`, for one job. Raises JobNotFound."""
+    seq = job_seq(backend.ids, job_id, backend.admin.outbox_job)
+    if backend.admin.job_run_now([seq]):
+        return ActionOutcome.DUE
+    state = existing(backend.admin.job_get(seq), job_id).state
+    if state in FINAL_STATES:
+        return ActionOutcome.HAS_FINISHED
+    return ActionOutcome.IS_SUSPENDED if state == "suspended" else ActionOutcome.ALREADY_DUE
 
 
 def redrive(
@@ -227,11 +281,13 @@ def signal(
     text: bytes,
     key: str | None = None,
     *,
-    replace: bool = True,
-) -> SignalOutcome | None:
-    """Send JSON text as a signal, and return the outcome if it has a key.
+    replace: bool = False,
+    how_to_replace: str = "pass --replace",
+) -> ActionOutcome:
+    """Send JSON text as a signal, and return what has happened.
 
-    Raises JobError if the job does not accept it.
+    Raises JobError if the job does not accept it. Its detail `reason` is the name of the
+    `SignalOutcome` in lower case. `how_to_replace` names the caller's option in that error.
     """
     seq = job_seq(backend.ids, job_id, backend.admin.outbox_job)
     try:
@@ -246,19 +302,61 @@ def signal(
             ),
         ) from None
     check_signal(name, value, backend.limits)
-    if outcome := backend.admin.job_signal(seq, name, value, key, replace=replace):
-        return None if key is None else outcome
+    if name != name.strip():
+        _check_padded_name(name, existing(backend.admin.job_get(seq), job_id))
+    outcome = existing(backend.admin.job_signal(seq, name, value, key, replace=replace), job_id)
+    if outcome in _ACCEPTED_SIGNALS:
+        return _ACCEPTED_SIGNALS[outcome]
     state = existing(backend.admin.job_get(seq), job_id).state
-    problem = "its wait has already ended, or it has another value or a step with this name"
-    hint = "a job accepts one value for each name of a wait_for(), until the wait times out"
-    if state == "failed":
-        hint += f"; to repeat a wait that has timed out, redrive with --reopen {quote(name)} first"
-    if state == "failed" and not replace:
-        problem += (
-            "; the job has failed, so send a new event again after the redrive; only to correct "
-            "the event that the job has, use that event's key or omit replace=false"
-        )
-    if state in {"succeeded", "cancelled"}:
-        problem, hint = f"its state is {state}", "only an unfinished or failed job accepts signals"
+    problem, hint = _refusal(outcome, name, state, how_to_replace)
     message = f"job {job_id} did not accept the signal {short_repr(name)}: {problem}"
-    raise JobError(message, hint=hint, state=state)
+    raise JobError(message, hint=hint, state=state, reason=outcome.name.lower())
+
+
+def _check_padded_name(name: str, job: JobRecord) -> None:
+    """Raise InvalidName for a name with surrounding whitespace, unless the job already uses it."""
+    used = [each for wait in job.waits for each in wait.awaited_signals]
+    if name not in used + [each.name for each in job.signals]:
+        raise InvalidName(
+            f"the signal name {short_repr(name)} starts or ends with whitespace, and the job is "
+            "not waiting for that name",
+            hint="remove the whitespace",
+            what="signal name",
+        )
+
+
+def _refusal(
+    outcome: SignalOutcome, name: str, state: str, how_to_replace: str
+) -> tuple[str, str]:
+    """Return why a signal was refused, and what to do."""
+    correct = f"to correct the value of the failed job, {how_to_replace}"
+    one_value = "a job accepts one value for each name, until its wait has ended"
+    reopen = f"to repeat the wait, redrive with --reopen {quote(name)} first"
+    new_key = "only if this is a different event, use a new key"
+    has_failed = state == "failed"
+    return {
+        SignalOutcome.JOB_ENDED: (
+            f"its state is {state}",
+            "only an unfinished or failed job accepts signals",
+        ),
+        SignalOutcome.NAME_USED: (
+            "it has used this name for a step, a sleep, a gather or a first",
+            "send the name that the job passes to wait_for(), or in the signals of first()",
+        ),
+        SignalOutcome.WAIT_ENDED: (
+            "its wait has already ended without a signal",
+            reopen if has_failed else one_value,
+        ),
+        SignalOutcome.OTHER_VALUE: (
+            "it already has another value for this name",
+            "the job has continued with that value, so it is final" if has_failed else one_value,
+        ),
+        SignalOutcome.NEEDS_REPLACE: (
+            "it already has another value for this name, which its redrive will use",
+            correct,
+        ),
+        SignalOutcome.KEY_REUSED: (
+            "it has received another value with this key",
+            f"{new_key}; {correct}" if has_failed else new_key,
+        ),
+    }[outcome]

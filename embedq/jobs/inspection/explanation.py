@@ -213,9 +213,12 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
         return _join([_waits_clause(record.waits), *current], "; ")
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
+    retry = "the retry"
+    if record.cleanup is not None:
+        retry = "the job's cancellation with cleanup"
     clauses: dict[str, Parts] = {
         "due": ["the job is not due until ", until],
-        "retry": [f"attempt {record.attempts} has failed, and the retry is due at ", until],
+        "retry": [f"attempt {record.attempts} has failed, and {retry} is due at ", until],
         "paused": [f"queue {record.queue!r} is paused"],
         "ordering_key": ["job ", holder, " has the same ordering key and must finish first"],
         "debounce": ["job ", holder, " has the same unique key and must finish first"],

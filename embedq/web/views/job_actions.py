@@ -10,13 +10,15 @@ from starlette.responses import Response
 from embedq.errors import EmbedqError, JobNotFound
 from embedq.jobs.handle import existing
 from embedq.jobs.inspection import actions
+from embedq.jobs.inspection.outcomes import ActionOutcome
 from embedq.jobs.status import job_status
 from embedq.web.context import Context
-from embedq.web.views.jobs import find_job, seq_of
+from embedq.web.views.jobs import find_job
 
 CLEANUP_TEXT: Final = (
     "A job that has started receives JobCancelled at its current or next wait, and is cancelled "
-    "when it has compensated. Its unfinished children do the same. This cannot be undone."
+    "when it has compensated. Its unfinished children do the same. A running job that reaches no "
+    "further wait can still succeed. This cannot be undone."
 )
 
 
@@ -24,8 +26,8 @@ def run_now(context: Context) -> Response:
     """End the wait of a delayed or retrying job, or the backoff of its steps."""
     job_id = context.text("id")
     with context.source.writable() as backend:
-        is_due = backend.admin.job_run_now([seq_of(context, job_id)])
-    return context.redirect("/job", id=job_id, done="due" if is_due else "not-due")
+        outcome = actions.run_one_now(backend, job_id)
+    return _job_page(context, outcome)
 
 
 def confirm_cancel(context: Context) -> Response:
@@ -37,7 +39,10 @@ def confirm_cancel(context: Context) -> Response:
     if record.state == "suspended":
         text = "The job will not be resumed. This cannot be undone."
     elif running:
-        text = "The job is running. It will stop at its next step, and its result is discarded."
+        text = (
+            "The job is running. Its function can continue until it returns or reaches its next "
+            "step, and its result is discarded."
+        )
     if record.children is not None and sum(record.children[1:]) < record.children[0]:
         text += " Its unfinished children are also cancelled."
     return context.render(
@@ -55,9 +60,8 @@ def cancel(context: Context) -> Response:
     """Cancel a job. A running job is cancelled only if that was confirmed."""
     job_id, force = context.text("id"), bool(context.integer("force", 0))
     with context.source.writable() as backend:
-        record = backend.admin.job_cancel(seq_of(context, job_id), force=force)
-    cancelled = existing(record, job_id).state == "cancelled"
-    return context.redirect("/job", id=job_id, done="cancelled" if cancelled else "not-cancelled")
+        outcome, _ = actions.cancel_one(backend, job_id, force=force)
+    return _job_page(context, outcome)
 
 
 def confirm_cleanup(context: Context) -> Response:
@@ -79,8 +83,8 @@ def cancel_with_cleanup(context: Context) -> Response:
     """Ask a job to compensate. It is cancelled at once if it has nothing to undo."""
     job_id = context.text("id")
     with context.source.writable() as backend:
-        is_accepted = backend.admin.job_cancel_with_cleanup(seq_of(context, job_id))
-    return context.redirect("/job", id=job_id, done="cleanup" if is_accepted else "not-cancelled")
+        outcome, _ = actions.cancel_one(backend, job_id, cleanup=True)
+    return _job_page(context, outcome)
 
 
 def signal_form(context: Context) -> Response:
@@ -91,14 +95,27 @@ def signal_form(context: Context) -> Response:
 def send_signal(context: Context) -> Response:
     """Send a signal, or show the form again with the reason why it was refused."""
     job_id, name, text = context.text("id"), context.text("name"), context.text("value")
+    replace = bool(context.integer("replace", 0))
     try:
         with context.source.writable() as backend:
-            actions.signal(backend, job_id, name, text.encode())
+            outcome = actions.signal(
+                backend,
+                job_id,
+                name,
+                text.encode(),
+                replace=replace,
+                how_to_replace='select "Replace the stored value"',
+            )
     except JobNotFound:
         raise
     except EmbedqError as error:
         return _signal_page(context, error)
-    return context.redirect("/job", id=job_id, done="signalled")
+    return _job_page(context, outcome)
+
+
+def _job_page(context: Context, outcome: ActionOutcome) -> Response:
+    """Redirect to the job's page, where `job_outcome.html` shows the outcome."""
+    return context.redirect("/job", id=context.text("id"), done=f"job-{outcome.name.lower()}")
 
 
 def _signal_page(context: Context, error: EmbedqError | None) -> Response:
