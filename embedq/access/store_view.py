@@ -249,8 +249,10 @@ class StoreView(StoreQueries):
     def job_get(self, seq: int) -> jobs.JobRecord | None:
         """Return a job, or None if it does not exist or has expired."""
         record = super().job_get(seq)
-        is_leased = record is not None and record.state == "running"
-        return self._corrected(record, lambda h: h.admin.job_get(seq)) if is_leased else record
+        may_run = record is not None and (
+            record.state == "running" or record.was_cancelled_while_running
+        )
+        return self._corrected(record, lambda h: h.admin.job_get(seq)) if may_run else record
 
     def job_states(self, seqs: Sequence[int]) -> list[tuple[int, str]]:
         """Return the current seq and the state of those jobs that exist."""

@@ -233,7 +233,6 @@ KEYED = {
     "import_dead_letters": lambda _: ["orders", [LETTER]],
     "import_jobs": lambda _: [[Family([ImportedJob("orders", None, LETTER, Journal(1))])]],
     "job_cancel": lambda r: [r.delayed_job(), False],
-    "job_cancel_with_cleanup": lambda r: [r.running_job()[1]],
     "job_save_late_step": lambda r: [failed_attempt(r), 1, "step", b"1"],
     "job_save_logs": lambda r: [log_chunk(r)],
     "outbox_cancel": lambda _: ["app", 0, "jobs", OUTBOX_ROW],

@@ -128,8 +128,9 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
             each open wait of a suspended job, oldest first. Lists have the latest 20.
         warnings: Why a workflow may differ from a run without suspensions, each with its remedy,
-            why a Spark job has no session, that its stop waits for a write, and that a job keeps
-            its keys after its timeout. Lists omit them.
+            why a Spark job has no session, that its stop waits for a write, that a job keeps
+            its keys after its timeout, that a cancelled job's function is still running, and that
+            a job has succeeded despite a cancellation with cleanup. Lists omit them.
     """
 
     id: str

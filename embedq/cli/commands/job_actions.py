@@ -27,6 +27,7 @@ from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import InvalidOption, JobError, LimitExceeded, UniqueKeyHeld
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions
+from embedq.jobs.inspection.outcomes import ActionOutcome
 from embedq.jobs.inspection.search import JobSearch
 from embedq.limits import LIMITS
 
@@ -153,8 +154,9 @@ def cancel(
 @click.argument("job_id", metavar="ID")
 @click.argument("name")
 @click.argument("value", default="null")
+@click.option("--replace", is_flag=True, help="Correct the value that a failed job has.")
 @with_global_options
-def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
+def signal(common: GlobalOptions, job_id: str, name: str, value: str, *, replace: bool) -> None:
     r"""Send the signal NAME to a job. It is kept if the job is not waiting for it yet.
 
     VALUE is a JSON value, such as true or "{\"by\": \"ann\"}", or "-" to read it from standard
@@ -166,16 +168,16 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str) -> None:
     job_id = full_id(common, job_id)
     with database.open_backend(common) as backend:
         before = backend.admin.job_get(job_seq(backend.ids, job_id, backend.admin.outbox_job))
-        actions.signal(backend, job_id, name, text)
+        outcome = actions.signal(backend, job_id, name, text, replace=replace)
     awaited = [each for wait in before.waits for each in wait.awaited_signals] if before else []
-    if awaited and name not in awaited:
+    if awaited and outcome is ActionOutcome.KEPT:
         output.note(
             "the signal is kept, but the job is waiting for one with another name; "
             f"see `embedq jobs show {job_id}`",
             as_json=common.json,
         )
-    summary = f"job {job_id} has received the signal {name!r}"
-    output.print_result({"id": job_id, "signal": name}, summary, as_json=common.json)
+    result = {"id": job_id, "signal": name, "outcome": outcome.name.lower()}
+    output.print_result(result, outcome.value, as_json=common.json)
 
 
 def _read_signal() -> bytes:
@@ -191,17 +193,18 @@ def _read_signal() -> bytes:
 
 def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool, cleanup: bool) -> None:
     with database.open_backend(common) as backend:
-        admin = backend.admin
-        seq = job_seq(backend.ids, job_id, admin.outbox_job)
-        is_accepted = cleanup and admin.job_cancel_with_cleanup(seq)
-        record = admin.job_get(seq) if cleanup else admin.job_cancel(seq, force=force)
-    state = existing(record, job_id).state
-    if state != "cancelled" and not is_accepted:
-        hint = "pass --force or --cleanup to cancel a running job" if state == "running" else None
-        raise JobError(f"cannot cancel job {job_id}: its state is {state}", hint=hint, state=state)
+        outcome, record = actions.cancel_one(backend, job_id, force=force, cleanup=cleanup)
+    state = record.state
+    if outcome is ActionOutcome.WAS_RUNNING:
+        hint = "pass --force or --cleanup to cancel a running job"
+        raise JobError(f"cannot cancel job {job_id}: it is running", hint=hint, state=state)
+    if outcome.is_refused_cancel:
+        raise JobError(f"cannot cancel job {job_id}: its state is {state}", hint=None, state=state)
     text = f"job {job_id} is cancelled"
     if state != "cancelled":
         text = f"job {job_id} was asked to cancel with cleanup; its state is {state}"
+    if not outcome.is_as_requested:
+        output.note(outcome.value, as_json=common.json)
     output.print_result({"id": job_id, "state": state}, text, as_json=common.json)
 
 

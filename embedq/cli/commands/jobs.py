@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from embedq.access.records import FINAL_STATES, PAGE_MAX, FailureRecord, JobProgress, JobRecord
+from embedq.access.view import View
 from embedq.cli import database, output
 from embedq.cli.formatting import (
     ABSENT,
@@ -112,7 +113,7 @@ def list_jobs(
         (
             status.id,
             status.name,
-            _listed_state(record, cleanups.get(record.seq)),
+            _listed_state(view, record, cleanups.get(record.seq)),
             str(status.attempts),
             age(max(0, now - record.enqueued) / 1000),
             elapsed(status.duration_s),
@@ -252,7 +253,10 @@ def _print_sections(
         output.echo("\n".join(map(escape_controls, text.split("\n"))))
 
 
-def _listed_state(record: JobRecord, cleanup: str | None) -> str:
+def _listed_state(view: View, record: JobRecord, cleanup: str | None) -> str:
+    observed = view.job_get(record.seq) if record.was_cancelled_while_running else None
+    if observed is not None and observed.is_still_running:
+        return f"{record.state} (still running)"
     if cleanup is None:
         return record.state
     return f"{record.state} ({'cleanup requested' if cleanup == 'requested' else 'cleaning up'})"

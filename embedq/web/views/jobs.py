@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from embedq.access.records import JOB_GROUP, JobRecord
+from embedq.broker.monitoring.processes import REPORT_TTL_S
 from embedq.ids import is_outbox_id
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions, search
@@ -48,6 +49,12 @@ def seq_of(context: Context, job_id: str) -> int:
     return reader.ids.decode(job_id)
 
 
+def _may_still_run(context: Context, record: JobRecord) -> bool:
+    """Return whether a cancelled job is running, or its worker may not have reported that yet."""
+    is_recent = context.seconds_since(record.finished or 0) < REPORT_TTL_S
+    return record.is_still_running or (record.was_cancelled_while_running and is_recent)
+
+
 def job_detail(context: Context) -> Response:
     """Show a job's arguments, why it is waiting, its timeline, and its result or error."""
     reader = context.reader
@@ -78,6 +85,8 @@ def job_detail(context: Context) -> Response:
         listed_waits=len(shown.waits) - len(unlisted),
         timeline=timeline,
         axis=time_axis(timeline.entries),
+        is_still_running=record.is_still_running,
+        may_still_run=_may_still_run(context, record),
         offers_run=actions.can_run_now(record),
         offers_cleanup=history.cleanup is None
         and bool(history.total or record.state == "running"),
