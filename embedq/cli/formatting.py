@@ -19,6 +19,7 @@ from embedq.support.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
     from embedq.message import ErrorInfo
+from embedq.support.spark_errors import has_spark_format, headline
 
 __all__ = [
     "ABSENT",
@@ -55,7 +56,9 @@ def preview(body: bytes, limit: int = _PREVIEW) -> str:
 
 
 def error_summary(error: ErrorInfo) -> str:
-    """Return an error's type and message, without the child's traceback in a `JobFailed`."""
+    """Return an error's type and message, without the tracebacks of Spark or a child job."""
+    if has_spark_format(error.type, error.message):
+        return f"{error.type}: {headline(error.type, error.message)}"
     if error.type == "embedq.errors.JobFailed":
         lines = [
             line for line in error.message.splitlines() if not line.startswith((" ", "hint:"))

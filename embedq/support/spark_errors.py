@@ -92,11 +92,19 @@ def cause_lines(message: str) -> list[str]:
 
 
 def headline(kind: str | None, message: str) -> str:
-    """Return the text for a list of errors: the root cause of a Spark error, or the message."""
-    if not is_spark_type(kind):
+    """Return the text for a list of errors: the root cause of a Spark error, or the message.
+
+    An error that quotes one of Spark, such as that of a failed child job, keeps its first line.
+    """
+    if not has_spark_format(kind, message):
         return message
     lines = message.split("\n")
-    return lines[_cause_indexes(lines)[-1]].removeprefix(": ").removeprefix(_CAUSED_BY).strip()
+    index = _cause_indexes(lines)[-1]
+    is_preamble = _PY4J_PREAMBLE in lines[index] or lines[index].endswith(": ")
+    if is_preamble and index + 1 < len(lines) and lines[index + 1]:
+        index += 1
+    cause = lines[index].removeprefix(": ").removeprefix(_CAUSED_BY).strip()
+    return cause if is_spark_type(kind) or not index else f"{lines[0].rstrip(':. ')}: {cause}"
 
 
 def shorten(kind: str, message: str, traceback: str, limit: int) -> tuple[str, str]:
