@@ -101,6 +101,7 @@ class Engine:
         self.job_waiters = JobWaiters()
         self.result_waits: dict[Lease, set[int]] = {}
         self.finishing_writes: dict[int, float] = {}
+        self.running_steps: dict[int, tuple[Lease, dict[str, int]]] = {}
         self.write_turns: dict[str, tuple[str, float]] = {}
         self.limit_key_waiters = JobWaiters()
         self.metrics_registry = MetricsRegistry()

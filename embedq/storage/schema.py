@@ -502,6 +502,21 @@ CREATE TABLE schedule_job (
   enqueued INTEGER                         -- ms
 );
 CREATE INDEX schedule_job_name ON schedule_job (schedule);
+
+-- ms: the start of the first run that stored a step or wait, since any redrive or continuation.
+ALTER TABLE job_state ADD COLUMN started INTEGER;
+
+-- The latest failed calls of steps that have no row in job_step_error. Only timelines read them.
+CREATE TABLE job_step_failure (
+  id      INTEGER PRIMARY KEY,
+  seq     INTEGER NOT NULL,
+  attempt INTEGER NOT NULL,                -- of the job
+  name    TEXT NOT NULL,
+  number  INTEGER NOT NULL,                -- orders the calls with the same name in the attempt
+  failed  INTEGER NOT NULL,                -- ms
+  error   BLOB NOT NULL,                   -- MessagePack, see embedq.message.ErrorInfo
+  UNIQUE (seq, attempt, name, number, failed)
+);
 """
 
 
@@ -631,6 +646,7 @@ JOB_TABLES = (
     "job_state",
     "job_log",
     "schedule_job",
+    "job_step_failure",
 )
 #: The job tables that have a result and its checksum.
 RESULT_TABLES = ("job", "job_step", "job_child", "job_signal", "job_step_error")

@@ -21,6 +21,8 @@ class RunningJob(Protocol):
     has_succeeded: bool
     #: The job's own thread, and those in which `JobContext.step` is running.
     threads: list[int]
+    #: Its `Waits`, or None until it needs them.
+    used_waits: Any
 
     @property
     def name(self) -> str | None:

@@ -101,6 +101,8 @@ def journals(engine, seqs, failed_in_s=FAR_S):
         "schedule_job": {"schedule": name},
         "job_log": {"origin": "n", "attempt": 1, "run": 1, "total": 0, "lines": empty},
         "job_failure": {"origin": "n", "attempt": 1, "failed": failed, "error": empty},
+        "job_step_failure": {"attempt": 1, "name": name, "number": 1, "failed": now}
+        | {"error": empty},
         "step_run": {"grp": 0, "attempt": 1, "name": name, "started": now},
         "job_step_error": {"name": name, "number": 0, "state": "'caught'", "attempts": 1}
         | {"first_failed": now, "due": now, **result},

@@ -36,6 +36,7 @@ def test_only_the_named_step_runs_again(app, box):
     assert (before.calls, sign.calls, after.calls) == (1, 2, 1)
     admin = app.backend.admin
     entries = admin.job_timeline(admin.job_get(app.backend.ids.decode(handle.id)).seq).entries
+    entries = [each for each in entries if each.state == "done"]
     assert [each.name for each in entries] == ["before", "pause", "after", "sign", "download"]
 
 

@@ -25,6 +25,7 @@ from embedq.storage.database import Connection
 from embedq.storage.ops import CheckWaits, LinkChildren, Op, OpenWait, Suspend
 from embedq.storage.ops.journal import Continue
 from embedq.storage.ops.start_markers import DeleteStartMarker
+from embedq.storage.ops.timeline import SaveWorkflowStart
 from embedq.storage.ops.workflows import AbandonWaits
 from embedq.storage.read import journal, repetition, workflows as workflow_queries
 from embedq.storage.read.jobs import JOB_GROUP
@@ -331,6 +332,7 @@ class _OpenWaitsTask(_EndRunTask):
                 if wait is None or (is_reopened and not read(repetition.has_winner, seq, wait)):
                     children += self._child_ops(op, rows, wait)
         ops: list[Op] = [AbandonWaits(seq, self._abandoned), *opened]
+        ops.append(SaveWorkflowStart(self._group.id, seq))
         if self._suspends:
             ops.append(suspension)
         return [*ops, *children, CheckWaits(opened)]

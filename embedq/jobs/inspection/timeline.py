@@ -17,6 +17,7 @@ from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.storage.read.timeline import ChildRecord, EntryRecord, TimelineRecord
 from embedq.support.humanize import pluralize, truncate
 from embedq.support.serializable import Serializable
+from embedq.support.spark_errors import headline
 
 _OUTCOMES: Final = {
     "open": "waiting",
@@ -45,8 +46,9 @@ _TEXT_CHARS: Final = 200
 
 
 class Entry(Serializable, msgspec.Struct, frozen=True, kw_only=True):
-    """A step, gather, first, signal, sleep or child. A child has an `id` until it expires.
+    """A step, gather, first, signal, sleep, redrive or child.
 
+    A child has an `id` until it expires.
     `due_at` is the deadline of an open wait, or the next attempt of a retrying step. The duration
     of an unfinished entry is the time so far. The `winner` of a first is one of its `signals`, or
     the index of a call.
@@ -119,9 +121,9 @@ class TimelineBuilder:
         signals = [*map(self._hide.text, stored.signals)]
         key = None if stored.winner is None else stored.winner.key
         winner = self._hide.text(key) if isinstance(key, str) else key
-        end = self._now if outcome == "waiting" else stored.finished
+        end = self._now if outcome in {"waiting", "running"} else stored.finished
         # A failed step has only the time of its first failure.
-        is_timed = stored.kind != "step" or stored.state == "done"
+        is_timed = stored.kind != "step" or stored.state in {"done", "running"}
         return Entry(
             kind=stored.kind,
             name=self._hide.text(stored.name),
@@ -143,6 +145,8 @@ class TimelineBuilder:
     def _outcome(self, stored: EntryRecord) -> str:
         if stored.state == "done":
             return _DONE[stored.kind] if stored.has_succeeded else "failed"
+        if stored.state == "running":
+            return "running"
         if stored.state == "open" and stored.abandoned:
             return "abandoned"
         if stored.error is not None and stored.error.type == "asyncio.exceptions.CancelledError":
@@ -186,7 +190,8 @@ def _seconds(start: int | None, end: int | None) -> float | None:
 
 
 def _error_text(kind: str, message: str) -> str:
-    return truncate(f"{kind}: {message.splitlines()[0]}" if message else kind, _TEXT_CHARS)
+    lines = headline(kind, message).splitlines()
+    return truncate(f"{kind}: {lines[0]}" if lines else kind, _TEXT_CHARS)
 
 
 def _race(stored: EntryRecord, signals: list[str], winner: str | int | None) -> str:
@@ -210,6 +215,8 @@ def _detail(stored: EntryRecord) -> str:
         return f"{text}, {failed:,} failed or cancelled" if failed else text
     if stored.state in {"caught", "handled"}:
         return "the job handled the error"
+    if stored.attempt is not None:
+        return f"in attempt {stored.attempt} of the job"
     if stored.state == "discarded":
         return "the step was reopened"
     return pluralize(stored.failed_attempts, "failed attempt") if stored.failed_attempts else ""

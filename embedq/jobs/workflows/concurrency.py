@@ -24,13 +24,15 @@ INNERMOST_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step"
 class RunningStep:
     """A context manager for a step in progress, which a suspension of the job would abandon."""
 
-    __slots__ = ("_running", "_token", "has_nested", "name", "outer", "thread")
+    __slots__ = ("_running", "_token", "called_at", "has_nested", "name", "outer", "thread")
 
     def __init__(self, running: set[RunningStep], name: str) -> None:
         self._running = running
         self.name = name
         self.thread = threading.current_thread()
         self.has_nested = False
+        #: The monotonic time at which its function was called. None before that and in a backoff.
+        self.called_at: float | None = None
         #: The steps of the same run that contain this one.
         self.outer = enclosing_steps(running)
         for step in self.outer:

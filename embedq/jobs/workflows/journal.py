@@ -53,6 +53,9 @@ class Journal:
         stored = call_store(delivery, load, delivery.seq)
         self._clock_offset = stored.now - backend.now_ms()
         self.state, self.former_ids = stored.state, stored.state.former_ids
+        #: When an earlier run started the workflow, by the host's clock.
+        self.earlier_start = stored.started
+        self.has_stored_start = stored.started is not None
         #: The result of each finished step. An empty one must be read from the host.
         self.results = dict(zip(stored.steps, stored.results, strict=True))
         self.sleeps = set(stored.sleeps)
@@ -88,13 +91,7 @@ class Journal:
         #: The steps with a discarded error, after which the job can take another branch, and
         #: how often each one has failed an attempt since the last redrive.
         self.reopened: dict[str, int] = {}
-        for error in stored.errors:
-            replayed = self.errors.setdefault(error.name, deque())
-            if error.state == "discarded":
-                self.reopened[error.name] = error.attempts
-            else:
-                replayed.append(error)
-            self._last_numbers[error.name] = error.number
+        self._add_stored_errors(stored.errors)
         self._length = self._stored_length = sum(
             map(len, (self.results, self.sleeps, self.waits, stored.errors))
         )
@@ -123,6 +120,15 @@ class Journal:
         self.unfinished: set[str] = set()
         #: The keys of the answers of `patched` that this run has asked for or deleted.
         self._patches: dict[str, Literal["asked", "deleted"]] = {}
+
+    def _add_stored_errors(self, errors: list[StepError]) -> None:
+        for error in errors:
+            replayed = self.errors.setdefault(error.name, deque())
+            if error.state == "discarded":
+                self.reopened[error.name] = error.attempts
+            else:
+                replayed.append(error)
+            self._last_numbers[error.name] = error.number
 
     @property
     def is_plain(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Literal
 
 from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Opening
+from embedq.broker.redaction import safe_redactor
 from embedq.decisions import Reject
 from embedq.errors import EmbedqError, JobFailed, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import (
@@ -23,6 +24,9 @@ from embedq.jobs.workflows.failures import among, nearest, related_errors, reque
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.replay import save_suspension
 from embedq.jobs.workflows.waits import Continuation, JobSuspended, Waits
+from embedq.message import ErrorInfo
+from embedq.storage.read.journal import describe_stored
+from embedq.storage.read.timeline import STEP_FAILURES_MAX, StepFailure
 from embedq.workers.outcomes import PermanentFailure, reported_error
 
 
@@ -46,10 +50,34 @@ def fail(waits: Waits, error: Exception) -> None:
     for seconds in pauses_for_steps(waits, error, filter(can_finish, list(waits.running))):
         time.sleep(seconds)
     journal = waits.loaded
-    if journal is not None and _fail_with_journal(waits, journal, error):
-        return
+    try:
+        if journal is not None and _fail_with_journal(waits, journal, error):
+            return
+    finally:
+        save_step_failures(waits)
     if waits.is_permanent(error) and not isinstance(error, Reject):
         raise _permanent(error)
+
+
+def has_step_failures(waits: Waits) -> bool:
+    """Return whether the run has errors of steps that are not in the stored journal."""
+    return waits.loaded is not None and bool(waits.loaded.unsaved)
+
+
+def save_step_failures(waits: Waits) -> None:
+    """Store those errors for the timeline, in one commit at the end of the attempt."""
+    if not has_step_failures(waits):
+        return
+    delivery = waits.delivery
+    hide = safe_redactor(delivery.backend.redact)
+    failures = []
+    for each in waits.journal.unsaved[-STEP_FAILURES_MAX:]:
+        if (entry := each.unsaved) and (error := describe_stored(entry.error)):
+            shown = ErrorInfo.capped(error.type, hide(waits.redact(error.message)))
+            failures.append(StepFailure(entry.name, entry.number, entry.first_failed, shown))
+    with suppress(EmbedqError):  # the outcome of the attempt does not depend on them
+        save = delivery.backend.admin.job_save_step_failures
+        write_fenced(delivery, save, delivery.attempt, failures)
 
 
 def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> bool:
@@ -139,6 +167,7 @@ def end_delivery(waits: Waits) -> None:
             waits.journal.save_observations()
             waits.journal.save_unfinished([])
             waits.journal.save_cause([], [], ending)
+        save_step_failures(waits)
         if isinstance(ending, Reject):
             raise ending
         raise _permanent(ending) from ending

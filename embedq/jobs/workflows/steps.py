@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from embedq.broker.dispositions import release_for
 from embedq.broker.redaction import safe_redactor
-from embedq.clock import to_ms
+from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Reject, Retry
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, StaleLease, UsageError
 from embedq.jobs.attempt import (
@@ -309,6 +309,7 @@ class StepCall:
             waits.has_history = write_fenced(delivery, backend.admin.job_start_step, self._name)
             self._is_in_history = waits.has_history
         self._started = backend.monotonic()
+        self._running.called_at = SystemClock.monotonic()
 
     def _error_number(self) -> int:
         earlier = self._retrying
@@ -317,6 +318,7 @@ class StepCall:
     def _judge(self, error: Exception) -> StepError | None:
         """Return the entry for an error of the function, or None if it needs none."""
         waits, journal, delivery = self._waits, self._waits.journal, self._delivery
+        self._running.called_at = None
         if isinstance(error, PermanentFailure) or is_exit_refusal(error):
             return None  # it ends the job or the run, and says nothing about the step
         journal.discard_nested_errors(self._running)
@@ -446,8 +448,9 @@ class StepCall:
         run_ms = to_ms(backend.monotonic() - self._started)
         record, save = self._waits.journal.code, backend.admin.job_save_step
         parent, code = self._running.parent, record.unsaved()
+        is_first = not self._waits.journal.has_stored_start
         try:
-            write_leased(delivery, save, self._name, result, run_ms, turn, parent, code)
+            write_leased(delivery, save, self._name, result, run_ms, turn, parent, code, is_first)
         except StaleLease:
             if self._waits.has_failed or delivery.cancelled.requested == "timeout":
                 continuations = self._waits.journal.state.continuations
@@ -455,4 +458,5 @@ class StepCall:
                 call_store(delivery, backend.admin.job_save_late_step, *late, parent, code)
             raise
         record.note_saved(code)
+        self._waits.journal.has_stored_start = True
         check_timeout(delivery)

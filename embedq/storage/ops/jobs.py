@@ -354,5 +354,6 @@ def record_redrive(db: Connection, old: int, new: int, now: int, *, resume: bool
         for table in tables:
             db.execute(f"UPDATE {table} SET seq=? WHERE seq=?", (new, old))
         set_state(db, new, "origin", origin)
+        set_state(db, new, "started", None)
         db.execute("UPDATE schedule SET last_seq=? WHERE last_seq=?", (new, old))
     return bool(is_job)

@@ -175,6 +175,7 @@ class Continue(Op, msgspec.Struct):
             if state.attempts:
                 set_state(db, seq, "attempts", None)
             set_state(db, seq, "code", None)
+            set_state(db, seq, "started", None)
         tx.workflows.resume(seq, restart=True)
 
     def _delete_journal(self, tx: Transaction) -> None:
@@ -191,6 +192,7 @@ class Continue(Op, msgspec.Struct):
             "job_wait WHERE seq=:seq",
             "job_step WHERE seq=:seq",
             "job_step_error WHERE seq=:seq",
+            "job_step_failure WHERE seq=:seq",
             "step_run WHERE seq=:seq AND attempt=:attempt",  # this run has no row in the history
         ):
             tx.execute(f"DELETE FROM {rows}", {"seq": self.seq, "attempt": self.attempt})

@@ -43,12 +43,14 @@ def failures_of(db: Connection, seqs: list[int]) -> dict[int, list[FailureRecord
 def failed_call(db: Connection, queue: int, seq: int) -> tuple[bytes, int | None]:
     """Return a job's call and the milliseconds that its latest failed attempt took, if known.
 
+    For a workflow, they count from its start.
     The call is b"" unless the message or dead letter is in a job queue.
     """
     body, ms = db.execute(
         "SELECT coalesce((SELECT body FROM msg WHERE seq=:seq),"
         "(SELECT body FROM dead WHERE seq=:seq LIMIT 1)),"
-        "(SELECT failed-started FROM job_failure WHERE seq=:seq ORDER BY +id DESC LIMIT 1) "
+        "(SELECT failed-coalesce((SELECT s.started FROM job_state s WHERE s.seq=:seq),started) "
+        "FROM job_failure WHERE seq=:seq ORDER BY +id DESC LIMIT 1) "
         "FROM queue WHERE id=:queue AND is_job",
         {"seq": seq, "queue": queue},
     ).fetchone() or (None, None)

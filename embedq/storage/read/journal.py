@@ -172,6 +172,8 @@ class StoredJournal(msgspec.Struct, frozen=True):
     order: StoredOrder = StoredOrder()
     #: Whether any step or wait is stored, even an unfinished one.
     has_entries: bool = False
+    #: When the workflow started, or None if it starts with this run.
+    started: int | None = None
 
 
 class _DisplayedError(msgspec.Struct):
@@ -215,15 +217,18 @@ def load(db: Connection, seq: int, now: int, *, with_order: bool = False) -> Sto
     state = get_state(db, seq)
     if not has_entries(db, seq):
         return StoredJournal(now, state)
-    (sleeps,) = db.execute(
-        f"SELECT {_NAMES} FROM job_wait WHERE seq=? AND kind='sleep' AND state='done'",
-        (seq,),
+    sleeps, started = db.execute(
+        f"SELECT {_NAMES},(SELECT s.started FROM job_state s WHERE s.seq=:seq) "
+        "FROM job_wait WHERE seq=:seq AND kind='sleep' AND state='done'",
+        {"seq": seq},
     ).fetchone()
     query = "SELECT max(name) FROM job_wait WHERE seq=? AND state='interrupted'"
     interrupted = db.execute(query, (seq,)).fetchone()[0] if state.cleanup else None
     entries = (*_steps(db, seq), _errors(db, seq), _names(sleeps), *_waits(db, seq))
     order = _order(db, seq) if with_order else StoredOrder()
-    return StoredJournal(now, state, *entries, interrupted, order, has_entries=True)
+    return StoredJournal(
+        now, state, *entries, interrupted, order, has_entries=True, started=started
+    )
 
 
 def step_error(db: Connection, seq: int, name: str, number: int) -> bytes:
@@ -234,11 +239,16 @@ def step_error(db: Connection, seq: int, name: str, number: int) -> bytes:
 
 
 def displayed_error(db: Connection, seq: int, name: str, number: int) -> ErrorInfo | None:
-    """Return the type and the start of the message of a step's error, which is not redacted."""
-    with suppress(ValueError, IndexError, RecursionError):  # it may be damaged
-        stored = msgspec.json.decode(step_error(db, seq, name, number), type=_DisplayedError)
-        kind = ".".join(stored.classes[0]).removeprefix("builtins.")
-        return ErrorInfo(kind, stored.text[:_VALUE_BYTES])
+    """Return the type and the shortened message of a step's error, which is not redacted."""
+    error = describe_stored(step_error(db, seq, name, number))
+    return error and ErrorInfo.capped(error.type, error.message, limit=_VALUE_BYTES)
+
+
+def describe_stored(data: bytes) -> ErrorInfo | None:
+    """Return the type and the message of `StepError.error`, or None if it is damaged."""
+    with suppress(ValueError, IndexError, RecursionError):
+        stored = msgspec.json.decode(data, type=_DisplayedError)
+        return ErrorInfo(".".join(stored.classes[0]).removeprefix("builtins."), stored.text)
     return None
 
 

@@ -149,7 +149,7 @@ class DatabaseReader:
 
     def job_timeline(self, seq: int) -> timeline.TimelineRecord:
         """Return the latest steps and waits of a job, and the workers of its attempts."""
-        return self.read_status(timeline.load, seq, self.now_ms())
+        return self.read_status(timeline.load, seq, self.now_ms(), {})
 
     def job_logs(self, seq: int) -> list[job_logs.AttemptLines]:
         """Return the stored log records of a job, by attempt."""

@@ -10,19 +10,22 @@ import msgspec
 
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.database import Connection
-from embedq.storage.dialect import SORTED_ID
+from embedq.storage.dialect import SORTED_ID, as_blob
 from embedq.storage.read import jobs, journal, workflows
 from embedq.storage.read.jobs import JOB_GROUP, JobRecord
 from embedq.storage.read.journal import CleanupState
 from embedq.storage.read.workflows import Winner
+from embedq.storage.statements import placeholders
 
-EntryKind = Literal["step", "gather", "first", "signal", "sleep"]
+EntryKind = Literal["step", "gather", "first", "signal", "sleep", "redrive"]
 
 #: A timeline has the latest entries, and a few earlier ones that did not succeed.
 LATEST_ENTRIES: Final = 100
 EARLIER_FAILURES: Final = 20
 CHILDREN_PER_GATHER: Final = 5
 CHILDREN_MAX: Final = 50
+#: The most rows of one job in `job_step_failure`.
+STEP_FAILURES_MAX: Final = 20
 
 _WAITS: Final = "FROM job_wait WHERE seq=:seq AND name<>'' AND kind<>'backoff'"
 #: A step that has succeeded after its retries has one entry, which counts them.
@@ -36,6 +39,23 @@ SELECT name,finished,duration,(SELECT max(attempts) FROM job_step_error e
 FROM job_step s WHERE id IN (SELECT id FROM job_step WHERE seq=:seq ORDER BY +id DESC LIMIT :limit)
 ORDER BY id DESC
 """
+#: The record of each earlier id of a job has the time of its redrive, and the next id.
+_REDRIVES: Final = """
+WITH RECURSIVE redrive(finished,successor) AS (
+  SELECT finished,successor FROM job WHERE seq=:origin AND successor>seq
+  UNION ALL SELECT j.finished,j.successor FROM redrive r,job j
+  WHERE j.seq=r.successor AND j.successor>j.seq AND j.seq<:seq
+) SELECT finished FROM redrive
+"""
+
+
+class StepFailure(msgspec.Struct, frozen=True):
+    """A failed call of a step that no run replays. Its error is redacted."""
+
+    name: str
+    number: int
+    failed: int
+    error: ErrorInfo
 
 
 class ChildRecord(msgspec.Struct, frozen=True):
@@ -47,9 +67,10 @@ class ChildRecord(msgspec.Struct, frozen=True):
 
 
 class EntryRecord(msgspec.Struct):
-    """A step, the error of a step, or a wait.
+    """A step, the error of a step, a wait, or a redrive.
 
-    `state` is "done" for a step, a `StepErrorState` for an error, and otherwise a `WaitState`.
+    `state` is "done" or "running" for a step, a `StepErrorState` for an error, "failed" for a
+    `StepFailure`, "redriven" for a redrive, and otherwise a `WaitState`.
     `due` is the deadline of a wait or the next attempt of a step.
     """
 
@@ -68,6 +89,8 @@ class EntryRecord(msgspec.Struct):
     signals: list[str] = []
     winner: Winner | None = None
     abandoned: bool = False
+    #: The attempt of the job in which a `StepFailure` occurred.
+    attempt: int | None = None
 
     @property
     def has_succeeded(self) -> bool:
@@ -88,15 +111,24 @@ class TimelineRecord(msgspec.Struct, frozen=True):
     worker: str = ""
     #: The attempt, time and worker of each stored failure.
     failure_workers: list[tuple[int, int, str]] = []
+    #: Whether the job has stored a step, the error of a step, or a wait.
+    has_journal: bool = False
 
 
 #: The time, the number of steps that had finished, a tie-breaker, and the entry.
 _Ordered = tuple[int, int, int, EntryRecord]
 _ERROR_RANK, _STEP_RANK = -1, 1 << 62
+_FAILURE_RANK: Final = _STEP_RANK + 1
+_REDRIVE_RANK: Final = _STEP_RANK + 2
+_RUNNING_RANK: Final = _STEP_RANK + 3
 
 
-def load(db: Connection, seq: int, now: int) -> TimelineRecord:
-    """Return the timeline of a job. Its size is bounded."""
+def load(db: Connection, seq: int, now: int, running: dict[str, int]) -> TimelineRecord:
+    """Return the timeline of a job. Its size is bounded.
+
+    `running` has the start times of the steps that the job's worker has last reported.
+    """
+    state = journal.get_state(db, seq)
     values = {"seq": seq, "limit": LATEST_ENTRIES}
     steps, waits, errors = db.execute(
         "SELECT (SELECT count(*) FROM job_step WHERE seq=:seq),"
@@ -105,19 +137,22 @@ def load(db: Connection, seq: int, now: int) -> TimelineRecord:
     ).fetchone()
     found = _waits(db, values)
     found += _errors(db, values, found, steps) + _steps(db, values, steps)
+    added = _failures(db, seq, steps) + _redrives(db, seq, state.origin, steps)
+    added += _running_steps(db, seq, running, found, steps)
+    found += added
     found.sort(key=lambda each: each[:3])
     earlier = [each for each in found[:-LATEST_ENTRIES] if not each[3].has_succeeded]
     found = earlier[-EARLIER_FAILURES:] + found[-LATEST_ENTRIES:]
     _add_children(db, [(wait, entry) for _, _, wait, entry in found if entry.counts], now)
-    state = journal.get_state(db, seq)
     query = "SELECT attempt,failed,worker FROM job_failure WHERE seq=? AND worker IS NOT NULL"
     return TimelineRecord(
         [each[3] for each in found],
-        steps + waits + errors,
+        steps + waits + errors + len(added),
         state.cleanup,
         state.continuations,
         _last_worker(db, seq),
         db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall(),
+        has_journal=bool(steps or waits or errors),
     )
 
 
@@ -165,6 +200,47 @@ def _errors(
         # Within one millisecond, an error precedes the wait that has stored it.
         before = min((count for time, count, _, _ in waits if time >= failed), default=steps)
         found.append((failed, before, _ERROR_RANK, entry))
+    return found
+
+
+def _failures(db: Connection, seq: int, steps: int) -> list[_Ordered]:
+    query = f"SELECT name,attempt,failed,{as_blob('error')} FROM job_step_failure WHERE seq=?"
+    rows = db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()
+    found: list[_Ordered] = []
+    for name, attempt, failed, error in rows:
+        entry = EntryRecord("step", name, "failed", failed, attempt=attempt)
+        entry.error = ErrorInfo.decode(error)
+        found.append((failed, steps, _FAILURE_RANK, entry))
+    return found
+
+
+def _redrives(db: Connection, seq: int, origin: int | None, steps: int) -> list[_Ordered]:
+    if origin is None:
+        return []
+    return [
+        (time, steps, _REDRIVE_RANK, EntryRecord("redrive", "", "redriven", None, time))
+        for (time,) in db.execute(_REDRIVES, {"seq": seq, "origin": origin}).fetchall()
+    ]
+
+
+def _running_steps(
+    db: Connection, seq: int, running: dict[str, int], stored: list[_Ordered], steps: int
+) -> list[_Ordered]:
+    """Return new entries for the running steps. One that is being retried keeps its entry."""
+    if not running:
+        return []
+    query = f"SELECT name FROM job_step WHERE seq=? AND name IN ({placeholders(len(running))})"
+    finished = {name for (name,) in db.execute(query, (seq, *running))}  # since the report
+    retried = {entry.name: entry for *_, entry in stored if entry.state == "retrying"}
+    latest = max((time for time, *_ in stored), default=0)
+    found: list[_Ordered] = []
+    for name, started in running.items():
+        if name in retried:
+            retried[name].state = "running"
+            retried[name].started = started
+        elif name not in finished:
+            entry = EntryRecord("step", name, "running", started)
+            found.append((max(started, latest), steps, _RUNNING_RANK, entry))
     return found
 
 

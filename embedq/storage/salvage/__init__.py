@@ -57,6 +57,7 @@ _CONSEQUENCES: Final = {
     "job": "some job results are lost",
     "job_step": "some finished steps will run again",
     "job_step_error": "some failed steps will run again",
+    "job_step_failure": "some timelines lack failed steps",
     "job_state": "some jobs will get another id, or continue although they were cancelled",
     "job_key": "a unique job may be enqueued twice",
     "job_failure": "some earlier errors of jobs are lost",

@@ -80,7 +80,7 @@ def job_detail(context: Context) -> Response:
         axis=time_axis(timeline.entries),
         offers_run=actions.can_run_now(record),
         offers_cleanup=history.cleanup is None
-        and bool(history.total or record.state == "running"),
+        and (history.has_journal or record.state == "running"),
         logs=displayed_records(reader, record, context.redact),
         worker=history.worker,
         failure_workers=failure_workers(record, history),

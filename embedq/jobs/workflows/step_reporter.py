@@ -1,0 +1,83 @@
+"""Reports the running steps of this process to their hosts, from a background thread.
+
+A step itself makes no request for this, and a short one is never reported.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from embedq.broker.backend import Backend
+from embedq.broker.jobs.running_steps import StepReport
+from embedq.clock import SystemClock, to_ms
+from embedq.errors import EmbedqError
+from embedq.storage.read.timeline import LATEST_ENTRIES
+from embedq.support.locks import new_rlock
+from embedq.workers.running_job import RUNNING_JOBS
+from embedq.workers.supervision import supervised_thread
+
+if TYPE_CHECKING:
+    from embedq.jobs.workflows.waits import Waits
+
+#: Reports are repeated at this interval, so that a new host gets them too.
+INTERVAL_S: Final = 0.5
+#: A step is reported once it has run for this long.
+_SHORTEST_MS: Final = 100
+
+
+class StepReporter:
+    """Its thread runs only while a job of this process uses steps or waits. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = new_rlock()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start the thread unless it is running. The caller must be a running job."""
+        with self._lock:
+            if self._thread is None or not self._thread.is_alive():  # also after a fork
+                self._thread = supervised_thread(self._run, "embedq-job-steps")
+                with suppress(RuntimeError):  # no thread is available, which must not fail a job
+                    self._thread.start()
+
+    def _run(self) -> None:
+        reported: set[Waits] = set()
+        while True:
+            time.sleep(INTERVAL_S)
+            with self._lock:
+                runs = [job.used_waits for job in list(RUNNING_JOBS) if job.used_waits]
+                if not runs:
+                    self._thread = None
+                    return
+            reported = _report(runs, reported)
+
+
+def _report(runs: list[Waits], reported: set[Waits]) -> set[Waits]:
+    """Report the runs that have running steps, or had some before. Return the former."""
+    by_backend: dict[Backend, list[StepReport]] = {}
+    with_steps = set()
+    for run in runs:
+        if steps := _running_steps(run):
+            with_steps.add(run)
+        delivery = run.delivery
+        if (steps or run in reported) and delivery.lease.is_held:
+            report = StepReport(delivery.queue, delivery.seq, delivery.lease.counter, steps)
+            by_backend.setdefault(delivery.backend, []).append(report)
+    for backend, reports in by_backend.items():
+        with suppress(EmbedqError):  # the next interval repeats it
+            backend.admin.job_report_steps(reports)
+    return with_steps
+
+
+def _running_steps(run: Waits) -> dict[str, int]:
+    """Return the milliseconds for which the longest steps of a run have been running."""
+    now = SystemClock.monotonic()
+    calls = sorted((at, step.name) for step in list(run.running) if (at := step.called_at))
+    steps = {name: to_ms(now - at) for at, name in calls[:LATEST_ENTRIES]}
+    return {name: ms for name, ms in steps.items() if ms >= _SHORTEST_MS}
+
+
+STEP_REPORTER: Final = StepReporter()
