@@ -16,7 +16,7 @@ from embedq.errors import StoreBusy
 from embedq.ipc import protocol
 from embedq.ipc.rpc import RECORDED_METHODS, method_specs
 from embedq.lifecycle import Reason
-from embedq.message import Draft
+from embedq.message import Draft, ErrorInfo
 from embedq.storage.ops import decode_put_results
 from embedq.storage.read.exported_journals import Journal
 from embedq.storage.read.failure_handlers import FailureHandler
@@ -25,6 +25,7 @@ from embedq.storage.read.jobs import JobProgress
 from embedq.storage.read.journal import Cause, StepError, StoredCode
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.read.streams import StreamRecord
+from embedq.storage.read.timeline import StepFailure
 from embedq.storage.staged import Part
 from tests.ipc.hosts import Hosts
 from tests.ipc.resending import CALL, CHUNK, Resender, definition
@@ -49,7 +50,7 @@ IN_MEMORY = {
     "limit_keys_exchange", "report_metrics", "report_process",
     "schedule_withdraw", "job_renew_failure_handlers", "exchange_subscribers",
     "set_attempt_limits", "job_report_waiting", "report_timeout", "job_report_write",
-    "take_write_turn",
+    "take_write_turn", "job_report_steps",
 }
 NEVER_RESENT = {
     "cancel", "delete_queue", "purge_dead", "redrive", "redrive_edited", "settle_by_id",
@@ -57,6 +58,7 @@ NEVER_RESENT = {
 # fmt: on
 
 ORDERS = ("orders", "default")
+STEP_FAILURE = StepFailure("step", 1, 0, ErrorInfo("ValueError"))
 RULE = ("key", "password")
 LIMIT = DeliveryLimit(concurrency_per_key=1)
 CHILD = Children([("jobs", Draft(b""))], [0], [CALL])
@@ -262,6 +264,7 @@ FENCED = {
     "job_save_progress": lambda r: [*r.running_job(), JobProgress(1)],
     "job_save_step": lambda r: [*r.running_job(), "step", b"1"],
     "job_save_step_errors": lambda r: [*r.running_job(), [StepError("step", 0, "caught", b"e")]],
+    "job_save_step_failures": lambda r: [*r.running_job(), 1, [STEP_FAILURE]],
     "job_start_step": lambda r: [*r.running_job(), "step"],
     "job_suspend": lambda r: [*r.running_job(), GATHER, CHILD],
     "job_report_wait": awaited_successor,

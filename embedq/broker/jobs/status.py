@@ -105,7 +105,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         enqueued_at: When the job was enqueued.
         run_at: When a delayed or retrying job is due, the next deadline of a suspended one, or
             None.
-        started_at: When the latest attempt started, or None.
+        started_at: When the latest attempt or the whole workflow started, or None.
         finished_at: When the job finished, or None.
         progress: The `done`, `total` and `message` that the job last reported, or None. A Spark
             job that reports none has its task counts, and the `url` of the Spark UI.
@@ -114,8 +114,10 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
             It is then None unless the result could not be stored.
         reason: Why a failed job was dead-lettered.
-        duration_s: How long the last attempt of a finished job ran. None if the job was cancelled
-            while it waited, or if its process died at an unknown time.
+        duration_s: How long the last attempt of a finished job ran. A workflow instead lasts from
+            the first run that stores a step or wait, including its waits and retries; a redrive or
+            `continue_as` starts it again. None if a job that is not a workflow was cancelled while
+            it waited, or if the job's process died at an unknown time.
         failures: The `attempt`, `started_at`, `failed_at` and `error` of up to 20 failed attempts
             of the past week, oldest first. They remain after a retry or a redrive.
         expired: Whether the result and the arguments have expired, and the job is listed only for

@@ -17,6 +17,7 @@ from embedq.errors import StaleLease
 from embedq.storage.ops import Op, SaveCancellation, StartStep
 from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
 from embedq.storage.ops.start_markers import DeleteStartMarker, SaveStartMarker
+from embedq.storage.ops.timeline import SaveWorkflowStart
 from embedq.storage.ops.workflows import MarkHandled
 from embedq.storage.read import jobs as job_queries, reopening
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
@@ -118,6 +119,11 @@ def start_step(engine: Core, queue: str, seq: int, token: int, name: str) -> boo
     if ops:
         commit_fenced(engine, queue, seq, token, *ops)
     return has_history
+
+
+def workflow_start(engine: Core, queue: str, seq: int) -> SaveWorkflowStart:
+    """Return the operation that stores the start of a job's current run as its workflow's."""
+    return SaveWorkflowStart(get_group(get_queue(engine, queue), JOB_GROUP).id, seq)
 
 
 def record_start(engine: Core, queue: str, seq: int, token: int, run_id: int) -> bool:

@@ -344,7 +344,7 @@ def _signal(signal: SignalStatus) -> str:
 
 def _summary(record: JobRecord) -> str:
     if record.errors and record.state != "running":
-        return f"{record.errors[-1].type}: {record.errors[-1].message}"
+        return error_summary(record.errors[-1])
     if record.failures and record.state not in {"failed", "running"}:
         return f"earlier: {error_summary(record.failures[-1].error)}"
     return record.reason or _progress(record.progress)
