@@ -1,37 +1,71 @@
-"""Parsing of the dates in a CSV file. The order of day and month is never guessed."""
+"""Parsing of the dates in a CSV file. An invalid date raises ValueError."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
+from functools import lru_cache
 from typing import Final
 
 from embedq.errors import InvalidOption
 
-_ISO_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}|[0-9]{8}")
+#: The orders in which a date such as 01/02/2027 can be read, and their names.
+ORDERS: Final = {"day": "the day first", "month": "the month first"}
+
+_MONTH_NAMES: Final = (
+    "january february march april may june july august september october november december"
+)
+_MONTHS: Final = {
+    spelling: number
+    for number, name in enumerate(_MONTH_NAMES.split(), 1)
+    for spelling in (name, name[:3], str(number), f"{number:02}")
+}
+_MIDNIGHT: Final = r"(?:(?:t|,?\s+)(?:0?0:00(?::00(?:\.0+)?)?z?|12:00(?::00)?\s?am))?"
+_UNORDERED: Final = (
+    r"(?P<year>\d{4})[-/.](?P<month>\d\d?)[-/.](?P<day>\d\d?)",
+    r"(?P<year>\d{4})(?P<month>\d\d)(?P<day>\d\d)",
+    r"(?P<day>\d\d?)[-/ ](?P<month>[a-z]+)[-/ ](?P<year>\d{4})",
+    r"(?P<month>[a-z]+) (?P<day>\d\d?),? (?P<year>\d{4})",
+)
+#: The formats by order. A two-digit year is absent, because its century is unknown.
+_FORMATS: Final = {
+    first: [
+        re.compile(pattern + _MIDNIGHT)
+        for pattern in (
+            *_UNORDERED,
+            rf"(?P<{first}>\d\d?)[-/.](?P<{second}>\d\d?)[-/.](?P<year>\d{{4}})",
+        )
+    ]
+    for first, second in (("day", "month"), ("month", "day"))
+}
 #: The directives for the day, the month and the year. `strptime` has a default for each.
 _REQUIRED_DIRECTIVES: Final = ({"%d"}, {"%m", "%b", "%B"}, {"%Y", "%y"})
 _ADJACENT_NUMBERS: Final = re.compile(r"%[dmYy]%[dmYy]")
 
 
-class DateParser:
-    """Parses ISO 8601 dates, or those in the `strptime` format of --date-format."""
+def check_date_format(date_format: str) -> None:
+    """Refuse a --date-format that does not determine a date."""
+    if not _is_date_format(date_format):
+        raise InvalidOption(
+            "--date-format must be a strptime format with a day, a month and a year, "
+            f"got {date_format!r}",
+            hint='for a date such as 31.01.2027, use "%d.%m.%Y"',
+            argument="date_format",
+        )
 
-    def __init__(self, date_format: str | None) -> None:
-        if date_format is not None and not _is_date_format(date_format):
-            raise InvalidOption(
-                "--date-format must be a strptime format with a day, a month and a year, "
-                f"got {date_format!r}",
-                hint='for a date such as 31.01.2027, use "%d.%m.%Y"',
-                argument="date_format",
-            )
-        self._format = date_format
 
-    def to_iso(self, text: str) -> str:
-        """Return a date as YYYY-MM-DD. Raises ValueError."""
-        day = _parse_iso(text) if self._format is None else _parse(text, self._format)
-        return day.isoformat()
+@lru_cache(maxsize=4096)
+def to_date(text: str, date_format: str) -> str:
+    """Return a date as YYYY-MM-DD. `date_format` is one of `ORDERS` or a `strptime` format."""
+    if date_format not in ORDERS:
+        return _parse(text, date_format).isoformat()
+    for pattern in _FORMATS[date_format]:
+        if match := pattern.fullmatch(text.lower()):
+            with suppress(KeyError, ValueError):
+                day = date(int(match["year"]), _MONTHS[match["month"]], int(match["day"]))
+                return day.isoformat()
+    raise ValueError("expected a valid date with a four-digit year and no time of day")
 
 
 def _is_date_format(date_format: str) -> bool:
@@ -42,13 +76,6 @@ def _is_date_format(date_format: str) -> bool:
     except (ValueError, re.error):  # an unknown or a repeated directive
         return False
     return all(directives & each for each in _REQUIRED_DIRECTIVES)
-
-
-def _parse_iso(text: str) -> date:
-    if _ISO_DATE.fullmatch(text):
-        with suppress(ValueError):
-            return date.fromisoformat(text)
-    raise ValueError("expected a valid date in the form YYYY-MM-DD")
 
 
 def _parse(text: str, date_format: str) -> date:

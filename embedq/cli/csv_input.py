@@ -11,8 +11,7 @@ from typing import Final
 
 import msgspec
 
-from embedq.cli.csv_dates import DateParser
-from embedq.cli.csv_numbers import NumberParser
+from embedq.cli.csv_header import VALUE, Header, Row, find_header, lacks_label
 from embedq.cli.csv_types import RowConverter
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Input, Line, too_long
@@ -25,8 +24,8 @@ _DELIMITERS: Final = {",": "comma", ";": "semicolon", "\t": "tab", "|": "pipe"}
 _SAMPLE_LINES, _SAMPLE_CHARS = 100, MIB
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)
 _BLANK_LINE: Final = re.compile(r"[\s,;]*")
-#: A number or date, which is unlikely to be a column name.
-_VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
+#: The column names that R's `write.table` writes by default.
+_SPACE_SEPARATED: Final = re.compile(r'"[^"]*"( "[^"]*")+[\r\n]*')
 _PLAIN_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)([.,][0-9]+)?")
 _NUMBER_WITH_COMMA: Final = re.compile(r"[-+]?[0-9][0-9.\s]*(,[0-9]+)+(\.[0-9]+)?")
 _BYTE_ORDER_MARK: Final = "\ufeff"
@@ -35,11 +34,17 @@ _HEADER_HINT: Final = (
 )
 
 
+class _InvalidCsv(Exception):
+    """A syntax error in the row that starts on `line`."""
+
+    def __init__(self, line: int) -> None:
+        self.line = line
+
+
 class CsvReader:
     """Reads CSV input. The keyword arguments are the options of `embedq put --csv`.
 
-    The constructor detects the delimiter and reads the header row. `allow_nul` accepts NUL
-    characters after the first line.
+    The constructor detects the delimiter and reads the header row.
     """
 
     def __init__(
@@ -52,14 +57,13 @@ class CsvReader:
         date_format: str | None = None,
         header_row: int | None = None,
         columns: str | None = None,
-        allow_nul: bool = False,
     ) -> None:
         csv.field_size_limit(max(csv.field_size_limit(), source.line_bytes))
-        self._allow_nul = allow_nul
         self._name = source.name
         self._first_row: dict[str, str] = {}
         self._skip_note: str | None = None
-        lines = islice(self._decode(source), (header_row or 1) - 1, None)
+        decoded = ((line[0], line[1].decode()) for line in source.lines(endings=True) if line)
+        lines = islice(decoded, (header_row or 1) - 1, None)
         lines_after_blanks = dropwhile(lambda line: _BLANK_LINE.fullmatch(line[1]), lines)
         sample = _take_sample(lines_after_blanks)
         if sample and (declared := _SEPARATOR_LINE.fullmatch(sample[0][1])):
@@ -69,23 +73,27 @@ class CsvReader:
             raise InvalidPayload(
                 f"{self._name} has no rows", hint="check the file and --header-row"
             )
-        first = sample[0][0]
-        texts = [text for _, text in sample]
-        self._delimiter = _parse_delimiter(delimiter) if delimiter else self._detect(first, texts)
+        explicit = bool(columns or header_row)
+        self._delimiter = (
+            _parse_delimiter(delimiter) if delimiter else self._detect(sample, explicit=explicit)
+        )
+        first, has_labels = self._locate_header(sample, explicit=explicit)
+        self._title_lines = first - sample[0][0]
+        texts = [text for number, text in sample if number >= first]
         # In a hand-written "a, b" file, the space belongs to the delimiter.
         spaced = texts[0].count(f"{self._delimiter} ") == texts[0].count(self._delimiter) > 0
         rest = (text for _, text in lines_after_blanks)
         self._rows = self._parse(first, chain(texts, rest), spaced=spaced)
         names = columns.split(",") if columns else []
+        has_header = bool(header_row or not names)
+        header = next(self._rows, None) if has_header else None
         #: The fields of the header row, or the given names if the file has none.
-        self._header = names if names and not header_row else next(self._rows, (first, [""]))[1]
-        self._columns = [name.strip() for name in names or self._header]
-        self._check_width(first)
-        self._check_columns(first, explicit=bool(columns or header_row))
-        self._numbers = NumberParser(self._name, decimal, comma_separated=self._delimiter == ",")
-        self._converter = RowConverter(
-            self._name, self.columns, types, self._numbers, DateParser(date_format)
-        )
+        self._header = header.fields if header else names or [""]
+        label = [""] if has_header and has_labels else []
+        self._columns = [name.strip() for name in names or label + self._header]
+        self._check_width(first, label + self._header)
+        self._check_columns(first, explicit=explicit)
+        self._converter = RowConverter(self._name, self.columns, types, decimal, date_format)
 
     @property
     def columns(self) -> list[str]:
@@ -94,20 +102,21 @@ class CsvReader:
 
     def messages(self) -> Iterator[Line]:
         """Yield the line number and JSON body of each row."""
-        for number, row in self.rows():
-            body = msgspec.json.encode(self._converter.convert(number, row))
+        for number, row in self._converter.convert(self.rows()):
+            body = msgspec.json.encode(row)
             if len(body) > LIMITS.body_bytes:
                 raise too_long(self._name, number)
             yield number, body
-        self._numbers.check_separator()
 
     def rows(self) -> Iterator[tuple[int, dict[str, str]]]:
         """Yield the line number and the cells of each row, by column name."""
         columns = self._columns
         required = max(index for index, name in enumerate(columns, 1) if name)
         has_unnamed = "" in columns
-        for number, fields in self._rows:
-            if self._is_header(fields, one_column=required == 1):
+        headers = (self._header, columns)
+        for number, fields, _, marked in self._rows:
+            # A single value may equal its column's name.
+            if fields in headers and (required > 1 or marked):
                 raise self._error(number, "the header row is repeated", "remove this line")
             if len(fields) < required or "".join(fields[len(columns) :]).strip():
                 problem = f"expected {pluralize(required, 'field')}, got {len(fields)}"
@@ -126,7 +135,9 @@ class CsvReader:
 
     def notes(self) -> list[str]:
         """Return what the user must be told about the rows that have been read."""
-        return list(filter(None, [self._skip_note, self._numbers.warning()]))
+        count = self._title_lines
+        title = f"skipped {pluralize(count, 'line')} above the column names of {self._name}"
+        return list(filter(None, [title if count else None, self._skip_note]))
 
     def suggested_types(self) -> str:
         """Return --type options for the numbers in the first row, unless types were given."""
@@ -139,57 +150,63 @@ class CsvReader:
     def _error(self, number: int, problem: str, hint: str) -> InvalidPayload:
         return InvalidPayload(f"{self._name}, line {number}: {problem}", hint=hint, line=number)
 
-    def _decode(self, source: Input) -> Iterator[tuple[int, str]]:
-        hint = "save it as CSV UTF-8"
-        for number, line in filter(None, source.lines(endings=True)):
-            if b"\0" in line and (number == 1 or not self._allow_nul):
-                raise self._error(number, "the data is binary, not CSV", hint)
-            try:
-                yield number, line.decode()
-            except UnicodeDecodeError:
-                hint += ", or name its encoding, such as --encoding cp1252"
-                raise self._error(number, "not valid UTF-8", hint) from None
-
-    def _detect(self, number: int, sample: list[str]) -> str:
-        """Return the only delimiter that fits the first row, or else all rows, of the sample."""
-        if sample[0].startswith(('{"', "[{")) or sample[0].rstrip("\r\n") in {"{", "["}:
+    def _detect(self, sample: list[tuple[int, str]], *, explicit: bool) -> str:
+        """Return the delimiter that splits the header row, and preferably all rows alike."""
+        number, text = sample[0]
+        if text.startswith(('{"', "[{")) or text.rstrip("\r\n") in {"{", "["}:
             hint = "for one JSON document per line, use --lines --content-type json"
             raise self._error(number, "this is JSON, not CSV", hint)
-        widths = {each: _field_counts(sample, each) for each in _DELIMITERS}
-        candidates = [each for each, counts in widths.items() if counts[0] > 1]
-        if len(candidates) > 1:
-            candidates = [each for each in candidates if len(set(widths[each])) == 1] or candidates
-        if len(candidates) > 1:
-            names = " or ".join(_DELIMITERS[each] for each in candidates)
+        if _SPACE_SEPARATED.fullmatch(text):
+            return " "
+        ranks = {}
+        splitting = []
+        for each in _DELIMITERS:
+            rows = _sample_rows(sample, each)
+            header = Header(0) if explicit or not rows else find_header(rows)
+            widths = [len(row.fields) for row in rows[header.position :]] or [1]
+            if widths[0] > 1:
+                is_ragged = len(set(widths[header.lacks_label :])) > 1
+                ranks[each] = (is_ragged, rows[header.position].line)
+            elif 2 * widths.count(1) <= len(widths):
+                splitting.append(each)
+        best = [each for each, rank in ranks.items() if rank == min(ranks.values())]
+        if len(best) > 1:
+            names = " or ".join(_DELIMITERS[each] for each in best)
             problem = f"the delimiter is ambiguous: it could be {names}"
             raise self._error(number, problem, "pass --delimiter")
-        if candidates:
-            return candidates[0]
-        for each, counts in widths.items():
-            if 2 * counts.count(1) <= len(counts):
-                problem = f"one column name is followed by {_DELIMITERS[each]}-separated rows"
-                hint = "pass --header-row N to skip a title, or --delimiter for a single column"
-                raise self._error(number, problem, hint + _number_column_hint(sample))
-        return ","
+        if splitting and not best:
+            problem = f"one column name is followed by {_DELIMITERS[splitting[0]]}-separated rows"
+            hint = "pass --header-row N to skip a title, or --delimiter for a single column"
+            raise self._error(number, problem, hint + _number_column_hint(dict(sample).values()))
+        return best[0] if best else ","
 
-    def _parse(
-        self, first: int, lines: Iterable[str], *, spaced: bool
-    ) -> Iterator[tuple[int, list[str]]]:
-        """Yield the rows that are not blank, with the number of their first line."""
-        number = first
+    def _locate_header(self, sample: list[tuple[int, str]], *, explicit: bool) -> tuple[int, bool]:
+        """Return the line of the header row, and whether it has no field for the row labels."""
+        rows = _sample_rows(sample, self._delimiter)
+        if not rows:
+            return sample[0][0], False
+        header = Header(0, lacks_label(rows)) if explicit else find_header(rows)
+        line = rows[header.position].line
+        texts = dict(sample)
+        if header.doubtful:
+            problem = "this row could be a title, or the column names of a table with row labels"
+            hint = "pass --header-row N with the line that has the column names"
+            raise self._error(line, problem, hint + _number_column_hint(texts.values()))
+        # R quotes the names. Otherwise, an extra comma is more likely part of a value, as in 9,50.
+        is_certain = self._delimiter != "," or texts[line].startswith('"')
+        return line, header.lacks_label and is_certain
+
+    def _parse(self, first: int, lines: Iterable[str], *, spaced: bool) -> Iterator[Row]:
         try:
-            for line_count, fields in _records(lines, self._delimiter, spaced=spaced):
-                if any(map(str.strip, fields)):
-                    yield number, fields
-                number = first + line_count
-        except csv.Error as error:
-            hint = 'close every quoted value, and write a quote inside it as ""'
-            raise self._error(number, f"invalid CSV: {error}", hint) from None
+            yield from _parse_rows(first, lines, self._delimiter, spaced=spaced)
+        except _InvalidCsv as error:
+            hint = 'close every quoted value, write a quote inside it as "", or pass --delimiter'
+            raise self._error(error.line, f"invalid CSV: {error.__cause__}", hint) from None
 
     def _check_columns(self, number: int, *, explicit: bool) -> None:
         seen = set()
         for name in filter(None, self._columns):
-            if not explicit and _VALUE.fullmatch(name):
+            if not explicit and VALUE.fullmatch(name):
                 problem = f"expected column names, got the value {short_repr(name)}"
                 raise self._error(number, problem, _HEADER_HINT)
             if name in seen:
@@ -199,28 +216,16 @@ class CsvReader:
         if not seen:
             raise self._error(number, "there are no column names", _HEADER_HINT)
 
-    def _check_width(self, number: int) -> None:
+    def _check_width(self, number: int, header: list[str]) -> None:
         """Refuse replacement names that do not correspond to the fields of the header row."""
         count = len(self._columns)
-        if count > len(self._header) or any(map(str.strip, self._header[count:])):
+        if count > len(header) or any(map(str.strip, header[count:])):
             problem = (
                 f"--columns has {pluralize(count, 'name')}, but the header row has "
-                f"{pluralize(len(self._header), 'column')}"
+                f"{pluralize(len(header), 'column')}"
             )
             hint = "give one name per column; to skip the first column, start with a comma"
             raise self._error(number, problem, hint)
-
-    def _is_header(self, fields: list[str], *, one_column: bool) -> bool:
-        """Return whether a row repeats the header row, as in files that were concatenated."""
-        headers = (self._header, self._columns)
-        if fields[0].startswith(_BYTE_ORDER_MARK):
-            # After the mark, the parser has treated the quotes of the first name as text.
-            return self._unquoted(fields) in map(self._unquoted, headers)
-        return not one_column and fields in headers  # a single value may equal its column's name
-
-    def _unquoted(self, fields: list[str]) -> str:
-        line = self._delimiter.join(fields)
-        return re.sub(f'[" {_BYTE_ORDER_MARK}]', "", line).rstrip(self._delimiter)
 
     def _check_unnamed(self, number: int, fields: list[str]) -> None:
         """Refuse values without a column name, except the row labels that pandas and R write."""
@@ -234,8 +239,7 @@ class CsvReader:
                 raise self._error(number, problem, hint)
             self._skip_note = self._skip_note or (
                 f"skipped column 1 of {self._name}, which has the value {short_repr(value)} on "
-                f"line {number} but no name; name the column to keep it, or pass --header-row N "
-                "if there is a title above the names"
+                f"line {number} but no name; name the column to keep it"
             )
 
 
@@ -257,19 +261,31 @@ def _take_sample(lines: Iterator[tuple[int, str]]) -> list[tuple[int, str]]:
     return sample
 
 
-def _records(
-    lines: Iterable[str], delimiter: str, *, spaced: bool
-) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number of lines read so far and the fields of each row. Raises csv.Error.
+def _parse_rows(
+    first: int, lines: Iterable[str], delimiter: str, *, spaced: bool
+) -> Iterator[Row]:
+    """Yield the rows that are not empty. `first` is the number of the first line.
 
     Spreadsheets quote the values of a TSV file, but most other programs do not. A TSV line with
     text after a closing quote is therefore split at its tabs, and keeps its quotes.
     """
     line = ""
-    source = (line := each for each in lines)
-    reader = csv.reader(source, delimiter=delimiter, skipinitialspace=spaced, strict=True)
+    before = 0
+    marked = False
+    after_gap = False
+
+    def without_marks() -> Iterator[str]:
+        nonlocal line, marked
+        for line in lines:
+            if line.startswith(_BYTE_ORDER_MARK) and reader.line_num == before:  # not in quotes
+                line = line[1:]  # noqa: PLW2901
+                marked = True
+            yield line
+
+    reader = csv.reader(without_marks(), delimiter=delimiter, skipinitialspace=spaced, strict=True)
     while True:
         before = reader.line_num
+        marked = False
         try:
             fields = next(reader)
         except StopIteration:
@@ -277,23 +293,25 @@ def _records(
         except csv.Error as error:
             is_literal = "expected after" in str(error) and reader.line_num == before + 1
             if delimiter != "\t" or not is_literal:
-                raise
+                raise _InvalidCsv(first + before) from error
             fields = line.rstrip("\r\n").split("\t")
-        yield reader.line_num, fields
+        is_empty = not any(map(str.strip, fields))
+        if not is_empty:
+            yield Row(first + before, fields, after_gap, marked)
+        after_gap = is_empty
 
 
-def _field_counts(sample: list[str], delimiter: str) -> list[int]:
-    """Return the number of fields in each row, up to the first syntax error."""
-    counts = []
-    with suppress(csv.Error):
-        for _, fields in _records(sample, delimiter, spaced=True):
-            if any(map(str.strip, fields)):
-                counts.append(len(fields))  # keeps the rows before an error
-    return counts or [1]
+def _sample_rows(sample: list[tuple[int, str]], delimiter: str) -> list[Row]:
+    """Return the rows of the sample, up to the first syntax error."""
+    rows = []
+    with suppress(_InvalidCsv):
+        for row in _parse_rows(sample[0][0], dict(sample).values(), delimiter, spaced=True):
+            rows.append(row)  # noqa: PERF402  # keeps the rows before an error
+    return rows
 
 
 def _parse_delimiter(text: str) -> str:
-    names = {name: each for each, name in _DELIMITERS.items()} | {"\\t": "\t"}
+    names = {name: each for each, name in _DELIMITERS.items()} | {"\\t": "\t", "space": " "}
     delimiter = names.get(text.lower(), text)
     if len(delimiter) != 1 or delimiter in '"\r\n':
         raise InvalidOption(

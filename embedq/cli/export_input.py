@@ -97,7 +97,7 @@ class ExportFile:
             if line is None:
                 yield None
                 continue
-            number, text = line[0], line[1].removeprefix(b"\xef\xbb\xbf").strip()
+            number, text = line[0], line[1].strip()
             if text.startswith(b"["):
                 problem = "expected one JSON object per line, got a JSON array"
                 raise self.error(number, problem, 'convert the file with `jq -c ".[]"`')
@@ -106,14 +106,12 @@ class ExportFile:
             except (ValueError, msgspec.DecodeError, RecursionError) as error:
                 problem = f"expected one JSON object per line: {error}"
                 hint = "correct or remove the line, or convert indented JSON with `jq -c .`"
-                if isinstance(error, UnicodeDecodeError):
-                    hint = "save the file as UTF-8, or pass --encoding"
                 raise self.error(number, problem, hint) from None
             if fields is not None:
                 yield number, fields
 
     def _csv(self) -> Iterator[tuple[int, Fields]]:
-        reader = self._csv_reader = CsvReader(self._source, allow_nul=True, **self._csv_options)
+        reader = self._csv_reader = CsvReader(self._source, **self._csv_options)
         names = [name.lower().replace(" ", "_").replace("-", "_") for name in reader.columns]
         self._check_names(self._csv_options.get("header_row") or 1, names)
         for number, row in reader.rows():

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import codecs
 import os
-import re
 import stat
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import chain
 from typing import BinaryIO, Final, NamedTuple
 
-from embedq.cli.archives import refuse_archive
+from embedq.cli.spool import Spool
+from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, LimitExceeded
 from embedq.limits import LIMITS
 from embedq.platform.pipes import has_input
@@ -21,9 +22,10 @@ BATCH_LINES: Final = 1000
 BATCH_BYTES: Final = 1 << 20
 
 _READ_BYTES: Final = 1 << 16
-_QUOTED: Final = re.compile(rb'"[^"]*(?:"|$)')
 #: Input counts as idle if nothing arrives for this long.
 _IDLE_S: Final = 0.05
+#: How long a pipe that never becomes idle is read ahead.
+_READ_AHEAD_S: Final = 1.0
 
 #: A 1-based line number and the content.
 Line = tuple[int, bytes]
@@ -39,8 +41,9 @@ class Batch(NamedTuple):
 class Input:
     """A file or pipe that is read line by line. `name` identifies it in error messages.
 
-    Text is converted to UTF-8, and an archive is refused. Binary input is split at LF and is
-    otherwise unchanged. `line_bytes` limits the length of a line, by default to that of a body.
+    Text is converted to UTF-8. Binary input is split at LF and is otherwise unchanged.
+    `line_bytes` limits the length of a line, by default to that of a body. `allow_nul` accepts
+    NUL characters after the first line.
     """
 
     def __init__(
@@ -51,15 +54,9 @@ class Input:
         *,
         binary: bool = False,
         line_bytes: int | None = None,
+        allow_nul: bool = False,
     ) -> None:
-        try:
-            "a".encode(encoding or "utf-8")
-        except (LookupError, UnicodeError):
-            raise InvalidOption(
-                f"unknown --encoding {encoding!r}",
-                hint="use a name such as utf-8, utf-16-le or cp1252",
-                argument="encoding",
-            ) from None
+        check_encoding(encoding)
         self.name = name
         self.line_bytes = line_bytes or LIMITS.body_bytes
         #: The number of bytes that have been read.
@@ -68,6 +65,7 @@ class Input:
         self._stream = stream
         self._encoding = encoding
         self._binary = binary
+        self._allow_nul = allow_nul
         self._descriptor: int | None = None
         with suppress(OSError):  # an in-memory stream has no descriptor
             self._descriptor = stream.fileno()
@@ -78,51 +76,69 @@ class Input:
             self._head += chunk
         return self._head[:size]
 
-    def lines(self, *, endings: bool = False) -> Iterator[Line | None]:
-        """Yield each line, with its ending if `endings` is true, and None before waiting."""
-        chunks: Iterator[bytes] = chain(filter(None, [self._head]), iter(self._read, b""))
-        if not self._binary:
-            chunks = iter_utf8(refuse_archive(chunks, self.name), self.name, self._encoding)
+    def lines(self, *, endings: bool = False, read_ahead: bool = False) -> Iterator[Line | None]:
+        """Yield each line, and None before waiting.
+
+        With `endings`, a line keeps its ending and a byte order mark, either of which can be part
+        of a quoted CSV value. With `read_ahead`, the available text is decoded before the first
+        line is yielded.
+        """
+        chunks = self._chunks(endings=endings)
+        if read_ahead and not self._binary:
+            chunks = self._read_ahead(chunks)
+        mark = b"" if endings or self._binary else codecs.BOM_UTF8
         number = 1
-        newline = b""
         rest = bytearray()
         for chunk in chunks:
-            # Only CSV keeps its endings, and those inside its quoted values can differ.
-            newline = newline or self._detect_newline(
-                _QUOTED.sub(b"_", chunk) if endings else chunk
-            )
-            *complete, partial = chunk.split(newline)
+            if chunk is None:
+                yield None
+                continue
+            complete = chunk.splitlines(keepends=True) if endings else chunk.split(b"\n")
+            partial = b"" if endings and chunk.endswith((b"\r", b"\n")) else complete.pop()
             if complete:
                 complete[0] = bytes(rest) + complete[0]
                 rest = bytearray()
             rest += partial
             for line in complete:
-                checked = self._line(number, line)
-                yield (number, line + newline) if endings else checked
+                if len(line) > self.line_bytes:
+                    raise too_long(self.name, number)
+                yield number, line.removeprefix(mark)
                 number += 1
-            if len(rest) > self.line_bytes:
-                self._line(number, bytes(rest))  # refuse the line before reading all of it
-            if complete and not self._is_ready():
-                yield None
-        if rest:
-            yield self._line(number, bytes(rest))
+            if len(rest) > self.line_bytes:  # refuse the line before reading all of it
+                raise too_long(self.name, number)
+        if last := bytes(rest).removeprefix(mark):
+            yield number, last
 
-    def _detect_newline(self, start: bytes) -> bytes:
-        # Excel's "CSV (Macintosh)" format ends lines with CR. In a pipe, an LF may still follow.
-        only_cr = b"\r" in start[:-1] and b"\n" not in start
-        return b"\r" if only_cr and not self._binary and self._is_file() else b"\n"
-
-    def _is_file(self) -> bool:
-        if self._descriptor is None:
-            return self._stream.seekable()  # on Windows, this would be true for a pipe too
-        return stat.S_ISREG(os.fstat(self._descriptor).st_mode)
-
-    def _line(self, number: int, line: bytes) -> Line:
+    def _chunks(self, *, endings: bool) -> Iterator[bytes | None]:
+        chunks: Iterator[bytes] = chain(filter(None, [self._head]), iter(self._read, b""))
         if not self._binary:
-            line = line.rstrip(b"\r")
-        if len(line) > self.line_bytes:
-            raise too_long(self.name, number)
-        return number, line
+            chunks = iter_utf8(
+                chunks, self.name, self._encoding, keep_endings=endings, allow_nul=self._allow_nul
+            )
+        for chunk in chunks:
+            yield chunk
+            if self._descriptor is not None and not has_input(self._descriptor, _IDLE_S):
+                yield None
+
+    def _read_ahead(self, chunks: Iterator[bytes | None]) -> Iterator[bytes | None]:
+        """Hold back all of a file, or what a pipe delivers before it first becomes idle."""
+        is_file = self._descriptor is None or stat.S_ISREG(os.fstat(self._descriptor).st_mode)
+        clock = SystemClock()
+        deadline = None
+        is_idle = False
+        with closing(Spool()) as spool:
+            for chunk in chunks:
+                if chunk is None:
+                    is_idle = True
+                    break
+                spool.append(0, chunk)
+                deadline = deadline or clock.monotonic() + _READ_AHEAD_S
+                if not is_file and clock.monotonic() > deadline:
+                    break
+            yield from (data for _, data in spool)
+        if is_idle:
+            yield None
+        yield from chunks
 
     def _read(self) -> bytes:
         if self._descriptor is None:
@@ -134,8 +150,17 @@ class Input:
         self.position += len(chunk)
         return chunk
 
-    def _is_ready(self) -> bool:
-        return self._descriptor is None or has_input(self._descriptor, _IDLE_S)
+
+def check_encoding(encoding: str | None) -> None:
+    """Refuse an --encoding that is not a Python text codec."""
+    try:
+        "a".encode(encoding or "utf-8")
+    except (LookupError, UnicodeError):
+        raise InvalidOption(
+            f"unknown --encoding {encoding!r}",
+            hint="use a name such as utf-8, utf-16-le or cp1252",
+            argument="encoding",
+        ) from None
 
 
 def too_long(name: str, number: int) -> LimitExceeded:

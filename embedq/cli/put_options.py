@@ -51,7 +51,7 @@ csv_options = combine(
     click.option(
         "--date-format",
         metavar="FORMAT",
-        help='With --type COLUMN=date, a strptime format such as "%d.%m.%Y". Default: ISO 8601.',
+        help='With --type COLUMN=date, a strptime format such as "%d.%m.%Y". Default: detected.',
     ),
     click.option(
         "--header-row",
@@ -124,7 +124,7 @@ def check_csv_options(options: dict[str, Any], *, csv: bool) -> None:
     for name, flag in CSV_OPTIONS.items():
         if options[name] and not csv:
             raise click.UsageError(f"{flag} requires --csv")
-    has_dates = any(each.lower().endswith("=date") for each in options["types"])
+    has_dates = any(each.rpartition("=")[2].strip().lower() == "date" for each in options["types"])
     if options["date_format"] is not None and not has_dates:
         raise click.UsageError("--date-format requires --type COLUMN=date")
 

@@ -290,7 +290,7 @@ def _read_key(file: Path, command: str) -> bytes:
 
 def _read_text(file: Path) -> str:
     with file.open("rb") as opened:
-        return decode_text(opened.read(_MAX_FILE_BYTES), f"key file {file}", errors="replace")
+        return decode_text(opened.read(_MAX_FILE_BYTES), f"key file {file}")
 
 
 def _write_key(file: Path, key: bytes, *, exclusive: bool = False) -> None:

@@ -6,7 +6,7 @@ Import this module on demand: sqlite-utils takes 0.2 s to import, and longer wit
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +25,7 @@ def write_table(
 ) -> None:
     """Write rows to a table in a new database. The caller must sync the file. Raises OSError."""
     with _io_errors("the exported table"), closing(_open(str(path))) as database:
-        _insert(database, name, columns, rows, lambda _: None)
+        _insert(database, name, columns, rows)
 
 
 def read_tables(path: Path, names: Sequence[str]) -> Iterator[tuple[int, int, dict[str, Any]]]:
@@ -53,27 +53,6 @@ def read_tables(path: Path, names: Sequence[str]) -> Iterator[tuple[int, int, di
         raise InvalidPayload(f"cannot read {path}: {error}", hint=hint) from None
 
 
-class StagingTable:
-    """Holds validated message bodies on disk until they are put. Methods raise OSError."""
-
-    def __init__(self) -> None:
-        # An empty name creates an unlinked temporary file, so even SIGKILL leaves nothing behind.
-        self._database = _open("")
-
-    def load(self, rows: Iterable[tuple[int, bytes]], progress: Callable[[int], object]) -> int:
-        """Insert (line number, body) pairs and return their number."""
-        with _io_errors("a temporary file (set TMPDIR to change its directory)"):
-            return _insert(self._database, "staged", {"line": int, "body": bytes}, rows, progress)
-
-    def rows(self) -> Iterator[tuple[int, bytes]]:
-        """Return the pairs in their original order."""
-        return self._database.execute("SELECT line, body FROM staged ORDER BY rowid")
-
-    def close(self) -> None:
-        """Delete the table."""
-        self._database.close()
-
-
 def _open(path: str) -> Database:
     database = Database(sqlite3.connect(path), execute_plugins=False)
     # An incomplete file is discarded, so it needs no crash recovery.
@@ -91,20 +70,12 @@ def _io_errors(what: str) -> Iterator[None]:
 
 
 def _insert(
-    database: Database,
-    name: str,
-    columns: Mapping[str, type],
-    rows: Iterable[Sequence[object]],
-    progress: Callable[[int], object],
-) -> int:
+    database: Database, name: str, columns: Mapping[str, type], rows: Iterable[Sequence[object]]
+) -> None:
     table = database.create_table(name, dict(columns))
-    count = 0
     for batch in _batches(rows):
         with database.atomic():
             table.insert_all([list(columns), *batch], batch_size=_BATCH_ROWS)
-        count += len(batch)
-        progress(count)
-    return count
 
 
 def _batches(rows: Iterable[Sequence[object]]) -> Iterator[list[Sequence[object]]]:

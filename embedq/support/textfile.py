@@ -1,6 +1,7 @@
 """Reading of text files that users supply, in the forms that editors and spreadsheets save."""
 
 import codecs
+import io
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -8,7 +9,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, TypeVar
 
-from embedq.errors import InvalidOption
+import webencodings
+
+from embedq.errors import InvalidOption, InvalidPayload
 from embedq.limits import MIB
 
 T = TypeVar("T")
@@ -16,15 +19,6 @@ T = TypeVar("T")
 #: Default size limit for configuration and credential files.
 MAX_BYTES: Final = 4 * MIB
 
-# The UTF-32 LE mark starts with the UTF-16 LE mark, so it is tested first.
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-    (codecs.BOM_UTF8, "utf-8-sig"),
-)
-_UNMARKED_UTF16: Final = re.compile(rb"(?:[\t-~]\0){4}|(?:\0[\t-~]){4}")
 _HOME_VARIABLE: Final = re.compile(r"^\$(HOME|\{HOME\})(?=/|$)")
 
 
@@ -34,77 +28,82 @@ def expand_path(path: str | os.PathLike[str]) -> Path:
     return Path(os.path.expanduser(_HOME_VARIABLE.sub("~", os.fspath(path))))  # noqa: PTH111
 
 
-def detect_encoding(start: bytes) -> str:
-    """Return the codec named by the byte order mark in `start`, or "utf-8" without one."""
-    return next((name for mark, name in _BYTE_ORDER_MARKS if start.startswith(mark)), "utf-8")
-
-
-def decode_text(data: bytes, source: str, *, errors: str = "strict") -> str:
-    """Decode file contents, remove the byte order mark and convert line endings to LF.
+def iter_utf8(
+    chunks: Iterable[bytes],
+    source: str,
+    encoding: str | None = None,
+    *,
+    keep_endings: bool = False,
+    allow_nul: bool = False,
+) -> Iterator[bytes]:
+    """Convert text to UTF-8 without a byte order mark, one chunk at a time.
 
     Args:
-        data: UTF-8 text, or UTF-16 or UTF-32 text with a byte order mark.
-        source: The file as error messages name it, such as "auth file 'users.txt'".
-        errors: The codec error handler. "surrogateescape" preserves arbitrary bytes.
+        chunks: The input. No chunk is empty, and neither is any that is yielded.
+        source: The input as error messages name it, such as "auth file 'users.txt'".
+        encoding: A Python codec, by default UTF-8. A UTF-8 or UTF-16 mark takes precedence.
+        keep_endings: Do not convert CR and CRLF to LF. A CRLF is never split between chunks.
+        allow_nul: Accept NUL characters after the first line.
 
     Raises:
-        InvalidOption: The data is not text in one of these encodings.
+        InvalidPayload: The input cannot be decoded, or contains a NUL.
     """
-    encoding = detect_encoding(data)
-    hint = "save the file as UTF-8"
-    try:
-        text = data.decode(encoding, errors)
-    except UnicodeDecodeError as error:
-        line = error.object[: error.start].decode(encoding, "replace").count("\n") + 1
-        message = f"{source}, line {line}: not valid {error.encoding.upper()}"
-        raise InvalidOption(message, hint=hint, line=line) from None
-    if "\0" in text:
-        message = f"{source} contains NUL bytes: it is binary, or UTF-16 without a byte order mark"
-        raise InvalidOption(message, hint=hint)
-    return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def iter_utf8(
-    chunks: Iterable[bytes], source: str, encoding: str | None = None
-) -> Iterator[bytes]:
-    """Convert a stream to UTF-8 and remove its byte order mark, one chunk at a time.
-
-    A byte order mark takes precedence over `encoding`. UTF-8 input is not validated, so that the
-    caller can report or keep each invalid line.
-
-    Raises:
-        InvalidOption: The data is not valid in its encoding, or is UTF-16 without a mark.
-    """
-    chunks = iter(chunks)
-    start = b""
-    for chunk in chunks:
-        start += chunk
-        if not any(mark.startswith(start) for mark, _ in _BYTE_ORDER_MARKS):
-            break
-    detected = detect_encoding(start)
-    if detected == "utf-8" and encoding is None and _UNMARKED_UTF16.match(start):
-        message = f"{source} appears to be UTF-16 without a byte order mark"
-        raise InvalidOption(message, hint="save the file as UTF-8")
-    encoding = encoding if encoding and detected == "utf-8" else detected
-    if encoding in {"utf-8", "utf-8-sig"}:
-        yield start.removeprefix(codecs.BOM_UTF8)
-        yield from chunks
-        return
+    codec = codecs.lookup(encoding or "utf-8")
+    decoder = webencodings.IncrementalDecoder(webencodings.Encoding(codec.name, codec), "strict")
+    if codec.name.startswith("utf-32"):  # webencodings would take its mark for that of UTF-16
+        decoder = codec.incrementaldecoder("strict")
+    newlines = io.IncrementalNewlineDecoder(None, translate=not keep_endings)
     line = 1
+    for index, chunk in enumerate(chain(chunks, [b""])):
+        # The decoder waits for three bytes, which would delay a shorter first line of a pipe.
+        is_short_line = index == 0 and chunk[1:] == b"\n"
+        try:
+            text = decoder.decode(chunk, final=not chunk or is_short_line)
+            data = newlines.decode(text, final=not chunk).encode()
+        except UnicodeError as error:
+            valid = ""
+            if isinstance(error, UnicodeDecodeError):
+                valid = error.object[: error.start].decode(error.encoding, "replace")
+            line += _count_endings(newlines.decode(valid, final=True).encode(errors="replace"))
+            raise _not_text(source, line, encoding) from None
+        if (nul := data.find(0)) >= 0:
+            nul_line = line + _count_endings(data[:nul])
+            if nul_line == 1 or not allow_nul:
+                raise _not_text(source, nul_line, encoding)
+        line += _count_endings(data)
+        if data:
+            yield data
+
+
+def _count_endings(data: bytes) -> int:
+    return data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n")
+
+
+def _not_text(source: str, line: int, encoding: str | None) -> InvalidPayload:
+    expected = encoding or "UTF-8, or UTF-16 with a byte order mark"
+    return InvalidPayload(
+        f"{source}, line {line}: got binary data or another encoding; expected text in {expected}",
+        hint="name the encoding, such as --encoding cp1252; extract an archive or a compressed "
+        "file first, and save a workbook as CSV",
+        line=line,
+    )
+
+
+def decode_text(data: bytes, source: str) -> str:
+    """Decode settings or credentials with `iter_utf8`, and remove the marks of joined files.
+
+    Raises:
+        InvalidOption: The data is not text.
+    """
     try:
-        for text in codecs.iterdecode(chain([start], chunks), encoding):
-            line += text.count("\n")
-            yield text.encode()
-    except UnicodeError as error:
-        if isinstance(error, UnicodeDecodeError):
-            line += error.object[: error.start].decode(error.encoding, "replace").count("\n")
-        message = f"{source}, line {line}: not valid {encoding.upper()}"
-        raise InvalidOption(message, hint="save the file as UTF-8", line=line) from None
+        text = b"".join(iter_utf8(filter(None, [data]), source)).decode()
+    except InvalidPayload as error:
+        hint = "save the file as UTF-8"
+        raise InvalidOption(error.message, hint=hint, line=error.details["line"]) from None
+    return text.replace("\n\ufeff", "\n")
 
 
-def read_text(
-    path: str | os.PathLike[str], what: str, *, max_bytes: int = MAX_BYTES, errors: str = "strict"
-) -> str:
+def read_text(path: str | os.PathLike[str], what: str, *, max_bytes: int = MAX_BYTES) -> str:
     """Read a file with `decode_text`. `what` names its purpose, such as "auth file".
 
     Raises:
@@ -121,7 +120,7 @@ def read_text(
     if len(data) > max_bytes:
         message = f"{source} is larger than the limit of {max_bytes:,} bytes"
         raise InvalidOption(message, hint="check that this is the right file")
-    return decode_text(data, source, errors=errors)
+    return decode_text(data, source)
 
 
 def parse_file(path: str | os.PathLike[str], what: str, parse: Callable[[str], T]) -> T:

@@ -78,7 +78,6 @@ def test_single_column_and_large_field():
     [
         ("a,b;c\n1,2;3", 1, "comma or semicolon"),
         ("Report\na;b\n1;2", 1, "--header-row"),
-        ("Report,\na,b\n1,2", 2, "--header-row"),
         ("1,x\n2,y", 1, "--columns"),
         ("a,a\n1,2", 1, "'a'"),
         ('a,b\n1,"x\ny"\n2', 4, "got 1"),
@@ -86,7 +85,7 @@ def test_single_column_and_large_field():
         ('a,b\n1,"x\n2,y', 2, "quote"),
         ("a,b\n1,2\na,b", 3, "repeated"),
         (b"a,b\n1,\xe9", 2, "--encoding"),
-        (b"PK\x03\x04", 1, "workbook"),
+        (b"PK\x03\x04\x14\0", 1, "workbook"),
         ('{"a": 1, "b": 2}', 1, "--content-type json"),
     ],
 )
@@ -177,6 +176,7 @@ def test_invalid_options_store_nothing(embedq, options):
 @pytest.mark.slow
 def test_import_and_export_use_less_memory_than_the_data(embedq):
     embedq.ok("put", "warm-up", "a\nb", "--csv")
+    embedq.ok("export", "warm-up", "-o", "warm-up.sqlite")
     Path("f.csv").write_text("a,b\n" + f"1,{'x' * 100_000}\n" * 400)
     tracemalloc.start()
     try:

@@ -17,6 +17,8 @@ ROWS = [{"sku": "a", "qty": "3"}, {"sku": "b", "qty": "4"}]
         pytest.param('"","sku","qty"\n"1","a",3\n"2","b",4\n', id="write.csv"),
         pytest.param('"";"sku";"qty"\r\n"first";"a";3\r\n"second";"b";4\r\n', id="write.csv2"),
         pytest.param("\tsku\tqty\n0\ta\t3\n\tb\t4\n", id="tabs"),
+        pytest.param('"sku" "qty"\n"1" "a" 3\n"2" "b" 4\n', id="write.table"),
+        pytest.param("sku\tqty\n1\ta\t3\n2\tb\t4\n", id="write.table with tabs"),
     ],
 )
 def test_unnamed_first_column_is_skipped_with_one_note(load_csv, text):
@@ -26,16 +28,73 @@ def test_unnamed_first_column_is_skipped_with_one_note(load_csv, text):
 
 
 def test_row_with_only_a_label_is_kept(load_csv):
-    assert load_csv(",amount\nA-17,5\nA-18,\n").rows == [{"amount": "5"}, {"amount": ""}]
+    result = load_csv(",amount\nA-17,5\nA-18,\n", "--header-row", "1")
+    assert result.rows == [{"amount": "5"}, {"amount": ""}]
 
 
 def test_second_header_row_is_not_taken_for_data(load_csv):
     assert "line 3: column 1" in load_csv(",id,price\n,min,max\na,1,2\n").refusal
 
 
-def test_skipped_column_and_uncertain_number_are_reported_with_json_output(load_csv):
-    result = load_csv(",price\n0,25.000\n", "--type", "price=float", "--json")
-    assert all(part in result.stderr for part in ("skipped column 1", "--decimal"))
+def test_skipped_lines_and_column_are_reported_with_json_output(load_csv):
+    result = load_csv("Stock\n\n,sku,qty\n0,a,3\n", "--json")
+    assert all(part in result.stderr for part in ("skipped column 1", "skipped 2 lines"))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Stock,\nsku,qty\na,3\nb,4\n",
+        "Stock\n\nsku,qty\na,3\nb,4\n",
+        "Stock, January\n\nsku;qty\na;3\nb;4\n",
+        "Stock,,\n,,\n,sku,qty\n,a,3\n,b,4\n",
+    ],
+)
+def test_title_is_skipped(load_csv, text):
+    assert load_csv(text).rows == ROWS
+
+
+def test_account_details_above_a_short_table_are_skipped(load_csv):
+    details = "Account;DE02\nOwner;Ann\nFrom;01.01.2027\nBalance;1.250,00\n\n"
+    rows = load_csv(f"{details}day;text;sum\n31.01.2027;Rent;-9,50\n").rows
+    assert rows == [{"day": "31.01.2027", "text": "Rent", "sum": "-9,50"}]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ",Guest list\nid,name\n7,Ann\n",
+        "Guest list\nid,name\n7,Ann\n",
+        ",amount\nA-17,5\n",
+        "Account;Giro\nid;name;city\n7;Ann;Oslo\n",
+    ],
+)
+def test_row_that_could_be_a_title_or_the_header_is_refused(load_csv, text):
+    refusal = load_csv(text).refusal
+    assert all(part in refusal for part in ("line 1", "title", "--header-row"))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "name,,city\nAnn,x,Oslo\nBo,y,Rome\n",
+        "name,city\nAnn,Oslo\nBo,Rome,x,y\nCy,Bern\n",
+        "name\nAnn\nBo\nSmith,Cy,Jr\n",
+        "sku,price\na,9,50\nb,3,20\n",
+    ],
+)
+def test_wider_data_row_is_not_taken_for_the_header(load_csv, text):
+    assert "line" in load_csv(text).refusal
+
+
+def test_option_matches_a_column_regardless_of_case_and_spaces(load_csv):
+    result = load_csv(" ID ,Due\n7,31.01.2027\n", "--type", "id=int", "--type", " due = date")
+    assert result.rows == [{"ID": 7, "Due": "2027-01-31"}]
+
+
+def test_columns_that_differ_only_in_case_need_their_exact_name(load_csv):
+    assert "no column 'Id'" in load_csv("id,ID\n1,2\n", "--type", "Id=int").refusal
+    assert load_csv("id,ID\n1,2\n", "--type", "ID=int").rows == [{"id": "1", "ID": 2}]
 
 
 def test_empty_first_column_gets_no_note(load_csv):
@@ -102,7 +161,7 @@ def test_repeated_header_is_recognized_after_its_names_were_replaced(load_csv, m
     ("text", "rows"),
     [
         ("word\nword\n", [{"word": "word"}]),
-        (f"a,b\n{BOM}x,y\n", [{"a": f"{BOM}x", "b": "y"}]),
+        (f"a,b\n{BOM}x,y\n", [{"a": "x", "b": "y"}]),
         (f'a,b\n1,"x\n{BOM}a,b\n"\n', [{"a": "1", "b": f"x\n{BOM}a,b\n"}]),
     ],
 )

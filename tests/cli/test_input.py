@@ -57,7 +57,8 @@ def test_single_json_body(embedq, save):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_a_stream_may_arrive_one_byte_at_a_time(encoding):
     chunks = (bytes([byte]) for byte in "é😀\n".encode(encoding))
-    assert b"".join(iter_utf8(chunks, "f")).decode() == "é😀\n"
+    named = encoding if encoding == "utf-32" else None
+    assert b"".join(iter_utf8(chunks, "f", named)).decode() == "é😀\n"
 
 
 @pytest.mark.parametrize("data", ["text".encode("utf-16-le"), "text".encode("utf-16")[:-1]])
@@ -66,10 +67,10 @@ def test_unmarked_or_truncated_utf16_is_refused(embedq, data):
     assert (result.exit_code, "UTF-16" in result.stderr) == (2, True)
 
 
-def test_legacy_encoding_gives_one_warning_or_is_decoded(embedq):
+def test_legacy_encoding_is_refused_or_decoded(embedq):
     data = "a\nthé\né".encode("cp1252")
-    (warning,) = embedq("put", "other", "-", "--lines", stdin=data).stderr.splitlines()
-    assert "line 2" in warning
+    result = embedq("put", "q", "-", "--lines", stdin=data)
+    assert (result.exit_code, "line 2" in result.stderr) == (2, True)
     embedq.ok("put", "q", "-", "--lines", "--encoding", "cp1252", stdin=data)
     assert embedq.bodies() == ["a", "thé", "é"]
 

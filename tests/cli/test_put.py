@@ -90,7 +90,7 @@ def test_max_attempts_accepts_endless(embedq):
 
 
 def test_lines_prints_the_message_count(embedq):
-    text = embedq.ok("put", "q", "-", "--lines", "--keep-empty", stdin=b"one\n\ntwo\r\nlast \xff")
+    text = embedq.ok("put", "q", "-", "--lines", "--keep-empty", stdin=b"one\n\ntwo\r\nlast")
     assert text == "4 messages put into q\n"
     assert embedq.json("queues")["queues"][0]["length"] == 4
 

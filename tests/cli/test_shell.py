@@ -98,12 +98,12 @@ def test_the_null_device_is_not_a_terminal():
         assert not is_terminal(stream)
 
 
-def test_a_carriage_return_does_not_end_a_line_of_a_pipe():
+def test_a_carriage_return_ends_a_line_of_a_pipe():
     reader, writer = os.pipe()
     os.write(writer, b"a\rb")
     os.close(writer)
     with os.fdopen(reader, "rb") as stream:
-        assert list(Input(stream, "input").lines()) == [(1, b"a\rb")]
+        assert list(Input(stream, "input").lines()) == [(1, b"a"), (2, b"b")]
 
 
 def test_log_records_are_escaped_for_a_legacy_code_page(monkeypatch):

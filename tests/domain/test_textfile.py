@@ -13,7 +13,7 @@ from tests.platforms import WINDOWS
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_byte_order_marks_and_line_endings_are_normalized(encoding, newline):
     assert decode_text(f"\ufeffé{newline}b{newline}".encode(encoding), "file") == "é\nb\n"
 
@@ -23,6 +23,10 @@ def test_invalid_utf8_is_reported_with_its_line(mark):
     with pytest.raises(InvalidOption) as caught:
         decode_text(mark + "a\nb\né".encode("cp1252"), "file")
     assert caught.value.details["line"] == 3
+
+
+def test_marks_of_joined_files_are_removed():
+    assert decode_text("\ufeffa\r\n\ufeffb".encode(), "file") == "a\nb"
 
 
 def test_utf16_without_a_byte_order_mark_is_rejected():

@@ -28,6 +28,7 @@ from embedq.cli.put_options import (
     message_options,
     parse_message_options,
 )
+from embedq.cli.spool import Spool
 from embedq.cli.values import UserPath
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, short_repr
 from embedq.jobs.encoding.codec import Call, parse_call
@@ -167,8 +168,6 @@ class _Producer:
 def _enqueue_rows(
     common: GlobalOptions, producer: _Producer, call: Call, path: str, options: dict[str, Any]
 ) -> None:
-    from embedq.storage.tables import StagingTable  # noqa: PLC0415  # slow to import
-
     stored = 0
     with ExitStack() as stack:
         if path != "-":
@@ -178,18 +177,18 @@ def _enqueue_rows(
         else:
             raise click.UsageError("cannot read the rows: standard input is closed")
         reader = CsvReader(source, **{name: options[name] for name in CSV_OPTIONS})
-        table = stack.enter_context(closing(StagingTable()))
+        spool = stack.enter_context(closing(Spool()))
         bar = stack.enter_context(output.Progress("enqueueing calls", as_json=common.json))
         try:
-            total = table.load(_calls(call, reader, source.name), lambda _: bar(0, 0))
-            for _, body in islice(table.rows(), 1):
+            spool.extend(_calls(call, reader, source.name), lambda _: bar(0, 0))
+            for _, body in islice(spool, 1):
                 names = ", ".join(map(short_repr, parse_call(body).kwargs))
                 text = f"keyword arguments: {names}; without a header row, use --columns"
                 output.note(text, as_json=common.json)
             _print_notes(reader)
-            for receipt in producer.store(_batches(table.rows())):
+            for receipt in producer.store(_batches(spool)):
                 stored += 1
-                bar(stored, total)
+                bar(stored, spool.count)
                 if common.json:
                     output.print_json_line(producer.describe(receipt))
         except EmbedqError as error:

@@ -84,7 +84,8 @@ def import_file(common: GlobalOptions, /, file: str, **options: Any) -> None:  #
         else:
             raise click.UsageError("cannot read the records: standard input is closed")
         source = ExportFile(
-            Input(stream, name, options["encoding"], line_bytes=LINE_BYTES),
+            # A CSV export contains the NUL characters of a text body.
+            Input(stream, name, options["encoding"], line_bytes=LINE_BYTES, allow_nul=True),
             Path(file) if file != "-" and Path(file).is_file() else None,
             {key: options[key] for key in ("delimiter", "header_row")},
         )

@@ -18,7 +18,7 @@ from embedq.broker.jobs.calls import job_name
 from embedq.cli import database, output
 from embedq.cli.export_input import is_export
 from embedq.cli.formatting import pluralize
-from embedq.cli.line_input import Batch, Input, Line, batched
+from embedq.cli.line_input import Batch, Input, Line, batched, check_encoding
 from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.cli.put_options import (
     CSV_OPTIONS,
@@ -27,13 +27,14 @@ from embedq.cli.put_options import (
     message_options,
     parse_message_options,
 )
+from embedq.cli.spool import Spool
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, LimitExceeded, short_repr
 from embedq.limits import LIMITS
 from embedq.names import check_queue_name
 from embedq.payload import BYTES, JSON, TEXT, decode
-from embedq.support.textfile import decode_text, detect_encoding
+from embedq.support.textfile import iter_utf8
 
 if TYPE_CHECKING:
     from embedq.app.options import PutOptions
@@ -67,14 +68,15 @@ _STDIN: Final = "-"
 @click.option(
     "--encoding",
     metavar="NAME",
-    help="With --lines or --csv, the encoding, such as cp1252. Default: UTF-8 or UTF-16.",
+    help="The encoding of text, JSON or CSV input, such as cp1252. Default: UTF-8 or UTF-16.",
 )
 @message_options
 @click.option(
     "--content-type",
     metavar="TYPE",
     help=(
-        "text, json, bytes, or the equivalent MIME type. Default: text for UTF-8, otherwise bytes."
+        "text, json, bytes, or the equivalent MIME type. Default: text, or bytes for a single "
+        "body that is not UTF-8."
     ),
 )
 @with_global_options
@@ -134,12 +136,14 @@ def put(
                 importer.put_lines(source, kind, keep_empty=options["keep_empty"])
             return
         data = _read(stream, name)
-    if kind == JSON and detect_encoding(data) != "utf-8":
-        data = decode_text(data, name).encode()
-    bodies = [(_detect_kind(data, kind), data)]  # validate before creating the database
+    if data and kind in {TEXT, JSON}:
+        data = b"".join(iter_utf8([data], name, options["encoding"], keep_endings=True))
+    if kind == JSON:
+        _check_json(data)  # before creating the database
+    kind = _default_kind(data) if kind is None else kind
     with database.open_backend(common, create=True) as backend:
         _warn_if_not_a_call(common, backend, queue, data)
-        (receipt,) = _store(backend, queue, put_options, bodies)
+        (receipt,) = _store(backend, queue, put_options, kind, [data])
     output.print_result(_json_receipt(receipt, queue), receipt.id, as_json=common.json)
     if receipt.duplicate:
         output.note("not stored again: duplicate dedup key", as_json=common.json)
@@ -154,8 +158,11 @@ def _check_mode(options: dict[str, Any], kind: int | None, *, lines: bool, csv: 
     check_csv_options(options, csv=csv)
     if options["keep_empty"] and not lines:
         raise click.UsageError("--keep-empty requires --lines")
-    if options["encoding"] and (kind == BYTES or not (lines or csv)):
-        raise click.UsageError("--encoding requires --csv, or --lines with text or JSON")
+    if options["encoding"] and (kind == BYTES or (kind is None and not (lines or csv))):
+        raise click.UsageError(
+            "--encoding requires text: use --csv, --lines, or --content-type text or json"
+        )
+    check_encoding(options["encoding"])
     if (lines or csv) and options["dedup_key"] is not None:
         raise InvalidOption(
             "--dedup-key cannot be used with --lines or --csv",
@@ -209,36 +216,30 @@ def _read(source: BinaryIO, name: str) -> bytes:
     )
 
 
-def _detect_kind(body: bytes, kind: int | None) -> int:
-    if kind == BYTES:
-        return kind
+def _default_kind(body: bytes) -> int:
     try:
         body.decode()
-    except UnicodeDecodeError as error:
-        if kind is None:
-            return BYTES
-        raise InvalidPayload(
-            f"the body is not UTF-8: {error.reason} at byte {error.start}",
-            hint="use --content-type bytes",
-        ) from None
-    if kind == JSON:
-        try:
-            decode(JSON, body)
-        except InvalidPayload as error:
-            raise InvalidPayload(
-                error.message, hint="fix the JSON, or use --content-type text"
-            ) from error
-    return TEXT if kind is None else kind
+    except UnicodeDecodeError:
+        return BYTES
+    return TEXT
+
+
+def _check_json(body: bytes) -> None:
+    try:
+        decode(JSON, body)
+    except InvalidPayload as error:
+        hint = "fix the JSON, or use --content-type text"
+        raise InvalidPayload(error.message, hint=hint) from error
 
 
 def _store(
-    backend: Backend, queue: str, options: PutOptions, bodies: Sequence[tuple[int, bytes]]
+    backend: Backend, queue: str, options: PutOptions, kind: int, bodies: Sequence[bytes]
 ) -> Iterator[Receipt]:
     from embedq.app.options import make_draft  # noqa: PLC0415
 
     state = backend.declare(queue, {})
     now, window = backend.now_ms(), state.policy.dedup_window_ms
-    drafts = [make_draft(kind, body, now, window, options) for kind, body in bodies]
+    drafts = [make_draft(kind, body, now, window, options) for body in bodies]
     if state.policy.max_length is None:
         yield from backend.put_drafts(state, drafts)
         return
@@ -275,7 +276,6 @@ class _Importer:
         self._options = options
         self._stored = 0
         self._last_line = 0
-        self._warned_binary = False
 
     def put_lines(self, source: Input, kind: int | None, *, keep_empty: bool) -> None:
         """Store each line as it arrives."""
@@ -283,16 +283,18 @@ class _Importer:
 
         def batches() -> Iterator[Batch]:
             nonlocal skipped
-            for batch in batched(source.lines()):
+            for batch in batched(source.lines(read_ahead=True)):
                 lines = batch.lines
                 if not keep_empty and kind != BYTES:
                     lines = [each for each in lines if each[1].strip()]
                     skipped += len(batch.lines) - len(lines)
                 if lines and not self._stored:
                     self._check_first_line(source.name, lines[0], kind)
+                if kind == JSON:
+                    _check_json_lines(source.name, lines)
                 yield Batch(lines, batch.idle)
 
-        self._put_batches(batches(), source.name, kind)
+        self._put_batches(batches(), TEXT if kind is None else kind)
         if skipped:
             self._note(f"skipped {pluralize(skipped, 'empty line')}; see --keep-empty")
 
@@ -319,7 +321,7 @@ class _Importer:
         )
 
     def put_csv(self, source: Input, options: dict[str, Any]) -> None:
-        """Validate all rows into a temporary table, then store them."""
+        """Validate all rows into a temporary file, then store them."""
         from embedq.cli.csv_input import CsvReader  # noqa: PLC0415
 
         reader = CsvReader(source, **options)
@@ -328,38 +330,35 @@ class _Importer:
         elif not options["columns"]:
             names = ", ".join(map(short_repr, reader.columns))
             self._note(f"columns: {names}; without a header row, use --columns")
-        from embedq.storage.tables import StagingTable  # noqa: PLC0415  # slow to import
-
-        with closing(StagingTable()) as table:
+        with closing(Spool()) as spool:
             try:
                 with output.Progress("reading rows", as_json=self._common.json) as bar:
-                    total = table.load(reader.messages(), lambda done: bar(done, 0))
+                    spool.extend(reader.messages(), lambda done: bar(done, 0))
             except EmbedqError as error:
                 self._add_progress(error)
                 raise
             for text in reader.notes():
                 output.warn(text)
-            self._put_batches(batched(table.rows()), source.name, JSON, total)
+            self._put_batches(batched(spool), JSON, spool.count)
         if flags := reader.suggested_types():
             self._note(f"hint: values are put as strings; for numbers, use {flags}")
 
-    def _put_batches(
-        self, batches: Iterable[Batch], name: str, kind: int | None, total: int = 0
-    ) -> None:
+    def _put_batches(self, batches: Iterable[Batch], kind: int, total: int = 0) -> None:
         common = self._common
         with ExitStack() as stack, output.Progress("putting messages", as_json=common.json) as bar:
             backend: Backend | None = None
             try:
                 for batch in batches:
-                    bodies = [(self._kind(name, n, body, kind), body) for n, body in batch.lines]
+                    bodies = [body for _, body in batch.lines]
                     if bodies:
                         if backend is None:
                             backend = stack.enter_context(
                                 database.open_backend(common, create=True)
                             )
                         if not self._stored:
-                            _warn_if_not_a_call(common, backend, self._queue, bodies[0][1])
-                        self._record(batch, _store(backend, self._queue, self._options, bodies))
+                            _warn_if_not_a_call(common, backend, self._queue, bodies[0])
+                        receipts = _store(backend, self._queue, self._options, kind, bodies)
+                        self._record(batch, receipts)
                     if batch.idle:  # release the database while waiting for input
                         stack.close()
                         backend = None
@@ -384,20 +383,6 @@ class _Importer:
             if self._common.json:
                 output.print_json_line(_json_receipt(receipt, self._queue))
 
-    def _kind(self, name: str, number: int, body: bytes, kind: int | None) -> int:
-        try:
-            found = _detect_kind(body, kind)
-        except InvalidPayload as error:
-            text = f"{name}, line {number}: {error.message}"
-            raise InvalidPayload(text, hint=error.hint, line=number) from error
-        if kind is None and found == BYTES and not self._warned_binary:
-            self._warned_binary = True
-            self._note(
-                f"warning: {name}, line {number} is not UTF-8; such lines are put as bytes. "
-                "Use --encoding, such as --encoding cp1252, or --content-type bytes"
-            )
-        return found
-
     def _add_progress(self, error: EmbedqError) -> None:
         lines = error.details["stored_lines"] = self._last_line
         done = f"stored the first {pluralize(lines, 'line')}" if lines else "nothing was stored"
@@ -405,6 +390,15 @@ class _Importer:
 
     def _note(self, text: str) -> None:
         output.note(text, as_json=self._common.json)
+
+
+def _check_json_lines(name: str, lines: Iterable[Line]) -> None:
+    for number, body in lines:
+        try:
+            _check_json(body)
+        except InvalidPayload as error:
+            text = f"{name}, line {number}: {error.message}"
+            raise InvalidPayload(text, hint=error.hint, line=number) from error
 
 
 def _field_names(document: bytes) -> Iterable[str]:
@@ -416,5 +410,7 @@ def _field_names(document: bytes) -> Iterable[str]:
 
 def _is_json_object(line: bytes) -> bool:
     with suppress(InvalidPayload):
-        return line.lstrip().startswith((b"{", b"[")) and _detect_kind(line, JSON) == JSON
+        if line.lstrip().startswith((b"{", b"[")):
+            _check_json(line)
+            return True
     return False
