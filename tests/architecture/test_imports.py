@@ -27,6 +27,7 @@ PACKAGE_OF = {
     "sqlite3": "embedq/storage/",
     "sqlite_utils": "embedq/storage/",
     "watchdog": "embedq/workers/",
+    "webencodings": "embedq/support/",
     "zmq": "embedq/ipc/",
 }
 FORBIDDEN = {"cloudpickle", "dill", "marshal", "pickle", "shelve", "transports"}
