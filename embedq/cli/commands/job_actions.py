@@ -30,6 +30,7 @@ from embedq.jobs.inspection import actions
 from embedq.jobs.inspection.outcomes import ActionOutcome
 from embedq.jobs.inspection.search import JobSearch
 from embedq.limits import LIMITS
+from embedq.support.textfile import decode_text
 
 #: The jobs whose failed waits and steps a redrive prints.
 _NOTED_JOBS: Final = 10
@@ -188,7 +189,7 @@ def _read_signal() -> bytes:
             hint="write the data to a file or a database and send its location",
             limit="signal_bytes",
         )
-    return text
+    return decode_text(text, "standard input").encode()
 
 
 def _cancel_one(common: GlobalOptions, job_id: str, *, force: bool, cleanup: bool) -> None:
