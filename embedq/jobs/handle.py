@@ -33,6 +33,7 @@ from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
+from embedq.storage.ops.workflows import SignalOutcome
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
@@ -284,7 +285,8 @@ class JobHandle(Serializable, Generic[R]):
             dedup_key: Identifies the event. For 30 days, or the queue's `dedup_window` if that is
                 longer, a signal with the same name and key returns True and has no effect, also
                 after `continue_as` or the job's end.
-            replace: Correct the value that a failed job has, also under the same `dedup_key`.
+            replace: Correct the value that a failed job has, also under the same `dedup_key`. A
+                correction that has no effect returns False.
 
         Returns:
             True once the signal is durable. False if the job has succeeded or was cancelled, the
@@ -304,7 +306,9 @@ class JobHandle(Serializable, Generic[R]):
             raise invalid_value("replace", replace, "True or False")
         seq = self._stored_seq()
         outcome = backend.admin.job_signal(seq, name, data, dedup_key, replace=replace)
-        return existing(outcome, self.id).is_accepted
+        if outcome is SignalOutcome.KEY_REUSED:
+            return not replace  # a repeated event can differ in a detail, such as its time
+        return existing(outcome, self.id).is_stored or outcome is SignalOutcome.REPEATED
 
     asignal = async_variant(signal)
     alogs = async_variant(logs)

@@ -285,7 +285,10 @@ def _signal_value(waits: Waits, wait: WaitRecord, codec: ValueCodec) -> object:
     try:
         return decode_signal(codec, wait.value or b"", f"signal {wait.signal!r}")
     except InvalidPayload as error:
-        error.hint = "send a valid signal to the failed job, then redrive it"
+        error.hint = (
+            "send a valid signal to the failed job with replace=True, --replace or ?replace=true, "
+            "then redrive it"
+        )
         if wait.value is None:  # it is damaged
             waits.refuse(error)
         if waits.journal.has_decoded(wait.name):

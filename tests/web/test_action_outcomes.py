@@ -88,23 +88,25 @@ def running(broker, then=lambda: None, name="shop.export", **options):
 
 def test_api_replaces_a_confirmed_signal_only_on_request(broker, api):
     handle = failed_payment(broker, "event-1")
-    for key in (None, "event-2"):
+    for key in (None, "event-1", "event-2"):
         refused = api.signal(handle.id, "payment", 5, key)
         assert_problem(refused, 409)
         assert "add ?replace=true" in refused.json()["detail"]
-    assert_problem(api.signal(handle.id, "payment", 5, "event-1"), 422, "Idempotency-Key")
     assert api.signal(handle.id, "payment", 10_000).json()["outcome"] == "duplicate"
     assert signals(handle) == {"payment": 10_000}
     for value, key in [(5, "event-1"), (6, "event-2"), (7, None)]:
         response = api.signal(handle.id, "payment", value, key, "?replace=true")
         assert (response.json()["outcome"], signals(handle)) == ("replaced", {"payment": value})
+    refused = api.signal(handle.id, "payment", 5, "event-1", "?replace=true")
+    assert_problem(refused, 422, "Idempotency-Key")
+    assert "?replace" not in refused.json()["detail"]
     assert api.signal(handle.id, "note", 1).json()["outcome"] == "kept_for_redrive"
 
 
 def test_python_and_the_command_replace_a_confirmed_signal_only_on_request(broker, location):
     handle, run = failed_payment(broker, "event-1"), Command(location)
     assert not handle.signal("payment", 5)
-    assert handle.signal("payment", 5, dedup_key="event-1")  # a repeat has no effect
+    assert not handle.signal("payment", 5, dedup_key="event-1")
     assert "--replace" in run.error("jobs", "signal", handle.id, "payment", "5")[1]["hint"]
     with pytest.raises(InvalidOption, match="replace must be True or False"):
         handle.signal("payment", 5, replace="false")

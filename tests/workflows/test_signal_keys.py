@@ -60,12 +60,17 @@ def test_failed_job_accepts_a_correction_and_keeps_its_keys_in_a_redrive(app, bo
         assert handle.signal("paid", value, dedup_key=key)
         box.run_until_idle()
     assert handle.status().state == "failed"
-    for value, key in [(2, "second"), (9, "first"), ("two", "second")]:
-        assert handle.signal("paid", value, dedup_key=key, replace=True)
+    assert not handle.signal("paid", 2, dedup_key="second")
+    for _ in range(2):
+        assert handle.signal("paid", 2, dedup_key="second", replace=True)
+    for value, key in [(9, "first"), ("two", "second")]:
+        assert not handle.signal("paid", value, dedup_key=key, replace=True)
+    assert handle.signal("paid", "two", dedup_key="second")  # a late repeat of the event
     app.jobs.redrive([handle.id])
     box.run_until_idle()
     [redriven] = app.jobs.list(state="suspended")
     assert app.get_job(redriven.id).signal("paid", 1, dedup_key="first")
+    assert not handle.signal("paid", 3, dedup_key="second", replace=True)
     box.run_until_idle()
     assert shipped == [1, 2]
 
@@ -118,6 +123,7 @@ def test_event_of_the_wrong_type_is_corrected_before_the_next_is_accepted(
     handle = subscription.enqueue(1, 3)
     assert handle.signal("paid", "one", dedup_key="first")
     box.run_until_idle()
+    assert "replace=True" in handle.status().error.message
     assert not handle.signal("paid", 2, dedup_key="second")
     assert handle.signal("paid", 1, dedup_key=correction_key, replace=True)
     app.jobs.redrive([handle.id])

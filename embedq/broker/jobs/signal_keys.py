@@ -40,14 +40,16 @@ class _SaveKeyedSignal(Op, msgspec.Struct):
 
     def _save(self, tx: Transaction, job: job_queries.JobLocation) -> SignalOutcome:
         signal = self.signal
+        stored = get_signal(tx.connection, job.seq, signal.name) if job.state == "failed" else None
         if self._is_known(tx, signal.value):
-            return SignalOutcome.REPEATED
-        if self._is_known(tx, b""):
-            # A failed job accepts a correction of the value that was sent with this key.
-            may_replace = signal.replace and job.state == "failed"
-            stored = may_replace and get_signal(tx.connection, job.seq, signal.name)
-            if not (stored and self._is_known(tx, stored)):
+            # A late repeat must not undo a correction, nor be mistaken for one that has worked.
+            is_outdated = stored and self._row_key(stored) != self._row_key(signal.value)
+            if signal.replace and is_outdated:
                 return SignalOutcome.KEY_REUSED
+            return SignalOutcome.REPEATED
+        # A failed job accepts a correction of the value that was sent with this key.
+        if self._is_known(tx, b"") and not (stored and self._is_known(tx, stored)):
+            return SignalOutcome.KEY_REUSED
         outcome = signal.save(tx, job)
         if outcome.is_stored:
             for value in (b"", signal.value):

@@ -335,10 +335,8 @@ def _refusal(
     outcome: SignalOutcome, name: str, state: str, how_to_replace: str
 ) -> tuple[str, str]:
     """Return why a signal was refused, and what to do."""
-    correct = f"to correct the value of the failed job, {how_to_replace}"
     one_value = "a job accepts one value for each name, until its wait has ended"
     reopen = f"to repeat the wait, redrive with --reopen {quote(name)} first"
-    new_key = "only if this is a different event, use a new key"
     has_failed = state == "failed"
     return {
         SignalOutcome.JOB_ENDED: (
@@ -359,10 +357,10 @@ def _refusal(
         ),
         SignalOutcome.NEEDS_REPLACE: (
             "it already has another value for this name, which its redrive will use",
-            correct,
+            f"to correct the value of the failed job, {how_to_replace}",
         ),
         SignalOutcome.KEY_REUSED: (
             "it has received another value with this key",
-            f"{new_key}; {correct}" if has_failed else new_key,
+            "only if this is a different event or a further correction, use a new key",
         ),
     }[outcome]

@@ -272,11 +272,6 @@ class SignalOutcome(IntEnum):
             SignalOutcome.REPLACED,
         }
 
-    @property
-    def is_accepted(self) -> bool:
-        """Whether the job has the signal or its key, since now or earlier."""
-        return self.is_stored or self in {SignalOutcome.REPEATED, SignalOutcome.KEY_REUSED}
-
 
 class SaveSignal(Op, msgspec.Struct):
     """Store a signal and resume the job that waits for it.
