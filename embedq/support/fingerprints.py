@@ -25,10 +25,16 @@ _VARYING: Final = (
     (re.compile(r"""(?<!\w)b?(?:'[^'\s]*'|"[^"\s]*")(?!\w)""", re.ASCII), "'…'"),
     # An email address.
     (re.compile(r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+", re.ASCII), "#"),
-    # A word with a digit: a number, a date or an id.
-    (re.compile(r"(?<![\w-])[A-Za-z_-]*\d[\w-]*", re.ASCII), "#"),
-    # A decimal number, a time or a list of the above.
-    (re.compile(r"#(?:[.,:] ?#)+"), "#"),
+    # A UUID.
+    (re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"), "#"),
+    # A hexadecimal id.
+    (re.compile(r"(?<![0-9A-Za-z])(?=[a-fA-F]*[0-9])[0-9a-fA-F]{4,}(?![0-9A-Za-z])"), "#"),
+    # Another id: a word in which a letter follows a digit.
+    (re.compile(r"(?<![0-9A-Za-z])[A-Za-z]*[0-9]+[A-Za-z][0-9A-Za-z]*"), "#"),
+    # A number. The letters before it remain, because "s3" and "ec2" are different names.
+    (re.compile(r"(?:(?<![\w#])-)?\d+", re.ASCII), "#"),
+    # A decimal number, a date, a time or a list of the above.
+    (re.compile(r"#(?:[.,:_-] ?#)+"), "#"),
 )
 
 

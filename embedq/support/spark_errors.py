@@ -98,10 +98,10 @@ def headline(kind: str | None, message: str) -> str:
     """
     if not has_spark_format(kind, message):
         return message
-    lines = message.split("\n")
+    lines = message.lstrip("\n").split("\n")
     index = _cause_indexes(lines)[-1]
     is_preamble = _PY4J_PREAMBLE in lines[index] or lines[index].endswith(": ")
-    if is_preamble and index + 1 < len(lines) and lines[index + 1]:
+    if is_preamble and index + 1 < len(lines) and lines[index + 1][:1] not in {"", "\t"}:
         index += 1
     cause = lines[index].removeprefix(": ").removeprefix(_CAUSED_BY).strip()
     return cause if is_spark_type(kind) or not index else f"{lines[0].rstrip(':. ')}: {cause}"

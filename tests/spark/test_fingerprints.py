@@ -12,6 +12,7 @@ from embedq.support.fingerprints import (
     fingerprint,
     normalize_message,
 )
+from embedq.support.spark_errors import headline
 
 
 def raised(error):
@@ -58,6 +59,9 @@ def test_normalized_message_is_used_without_a_traceback():
         (None, ""),
         ("no row 'a' in 12 s", "no row '…' in # s"),
         ("response 'no such row'", "response 'no such row'"),
+        ("s3 or ec2 is down", "s# or ec# is down"),
+        ("http_404, invalid_utf8, ERROR-17-B", "http_#, invalid_utf#, ERROR-#-B"),
+        ("commits abcdef12 and 12ab34cd", "commits # and #"),
         ("at 0x7f00aa", "at #"),
         ("0123456789abcdef0123456789abcdef failed", "# failed"),
         ("deadbeef is a word, facade too", "deadbeef is a word, facade too"),
@@ -67,3 +71,10 @@ def test_normalized_message_is_used_without_a_traceback():
 def test_message_normalization(text, left):
     assert normalize_message(text) == left
     assert len(fingerprint("E", text, None)) == LENGTH
+
+
+@pytest.mark.parametrize(
+    ("kind", "message"), [("pyspark.errors.Unknown", "no table: "), ("OSError", "\nno table:")]
+)
+def test_headline_without_a_cause_is_the_first_line_with_text(kind, message):
+    assert headline(kind, f"{message}\n\tat org.apache.spark.A.run(A.scala)") == "no table:"
