@@ -14,6 +14,7 @@ from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.encoding import truncate_text
+from embedq.broker.jobs.running_steps import interrupted
 from embedq.broker.prefetched import load_times
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import admit, advance_key
@@ -237,7 +238,7 @@ class RejectTask(SettleTask):
             )
             for lease in self._valid
         ]
-        return self._ops
+        return [*interrupted(self._engine, self._valid, self.outcome), *self._ops]
 
     def apply(self) -> None:
         """End the leases and record the dead letters."""

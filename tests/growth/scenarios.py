@@ -15,7 +15,7 @@ import embedq
 from embedq.broker import call_records, idempotence
 from embedq.broker.acks import DropLeasesTask, ReleaseUnstartedTask
 from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask
-from embedq.broker.core import BarrierTask, ExclusiveOpsTask
+from embedq.broker.core import BarrierTask, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Nack, Released
 from embedq.broker.encoding import row_from_draft
 from embedq.broker.engine import Engine
@@ -29,10 +29,11 @@ from embedq.broker.successors import KeyHead
 from embedq.ipc.host import progress_recovery, requests
 from embedq.ipc.progress.table import Progress
 from embedq.lifecycle import Reason
-from embedq.message import Draft
+from embedq.message import Draft, ErrorInfo
 from embedq.storage import ops
 from embedq.storage.ops.prefetch import SetStarted, Withhold
 from embedq.storage.ops.recovery import MarkVerified
+from embedq.storage.ops.timeline import SaveInterruptedSteps
 from embedq.storage.read import exported_journals
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.sqlite import boot_checksum
@@ -458,6 +459,8 @@ def failures(d):
     d.run()
     seq = d.engine.seq_of(handle.status().id)
     d.engine.admin.job_save_late_step(seq, 1, "late", b"1")
+    interrupted = SaveInterruptedSteps(seq, 1, {"slow": 0}, 1, ErrorInfo("timed_out", ""))
+    d.engine.writer.run(StoreOnlyTask(interrupted))
     d.run("2s")
     d.broker.queue(JOBS).dead.purge(all=True)
     d.broker.job(print).on_failure(d.app.notify)

@@ -6,8 +6,8 @@ A step itself makes no request for this, and a short one is never reported.
 from __future__ import annotations
 
 import threading
-import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
@@ -33,26 +33,43 @@ class StepReporter:
 
     def __init__(self) -> None:
         self._lock = new_rlock()
-        self._thread: threading.Thread | None = None
+        #: The thread, and the event that ends it.
+        self._current: tuple[threading.Thread, threading.Event] | None = None
 
     def start(self) -> None:
         """Start the thread unless it is running. The caller must be a running job."""
         with self._lock:
-            if self._thread is None or not self._thread.is_alive():  # also after a fork
-                self._thread = supervised_thread(self._run, "embedq-job-steps")
+            if self._current is None or not self._current[0].is_alive():  # also after a fork
+                stopped = threading.Event()
+                thread = supervised_thread(partial(self._run, stopped), "embedq-job-steps")
+                self._current = (thread, stopped)
                 with suppress(RuntimeError):  # no thread is available, which must not fail a job
-                    self._thread.start()
+                    thread.start()
 
-    def _run(self) -> None:
+    def stop_if_idle(self) -> None:
+        """End the thread now, unless a job of another broker needs it."""
+        with self._lock:
+            if self._current is None or _runs():
+                return
+            (thread, stopped), self._current = self._current, None
+        if thread.is_alive():
+            stopped.set()
+            thread.join(INTERVAL_S)  # it can be waiting for an unresponsive host
+
+    def _run(self, stopped: threading.Event) -> None:
         reported: set[Waits] = set()
-        while True:
-            time.sleep(INTERVAL_S)
+        while not stopped.wait(INTERVAL_S):  # an application's test can mock `time.sleep`
             with self._lock:
-                runs = [job.used_waits for job in list(RUNNING_JOBS) if job.used_waits]
-                if not runs:
-                    self._thread = None
+                if self._current is None or self._current[1] is not stopped:
+                    return
+                if not (runs := _runs()):
+                    self._current = None
                     return
             reported = _report(runs, reported)
+
+
+def _runs() -> list[Waits]:
+    return [job.used_waits for job in list(RUNNING_JOBS) if job.used_waits]
 
 
 def _report(runs: list[Waits], reported: set[Waits]) -> set[Waits]:
@@ -60,9 +77,11 @@ def _report(runs: list[Waits], reported: set[Waits]) -> set[Waits]:
     by_backend: dict[Backend, list[StepReport]] = {}
     with_steps = set()
     for run in runs:
+        delivery = run.delivery
+        if delivery.cancelled.requested == "timeout":
+            continue  # the host keeps the steps that the timeout has interrupted
         if steps := _running_steps(run):
             with_steps.add(run)
-        delivery = run.delivery
         if (steps or run in reported) and delivery.lease.is_held:
             report = StepReport(delivery.queue, delivery.seq, delivery.lease.counter, steps)
             by_backend.setdefault(delivery.backend, []).append(report)

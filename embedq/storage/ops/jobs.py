@@ -29,6 +29,7 @@ from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_faile
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.journal import SaveCode
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
+from embedq.storage.ops.timeline import INTERRUPTED
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP, NEWER
 from embedq.storage.workflow_tracker import set_state
@@ -216,6 +217,10 @@ class SaveLateStep(Op, msgspec.Struct):
                 "UPDATE step_run SET ended=? "
                 "WHERE seq=? AND name=? AND attempt=? AND ended IS NULL",
                 (step.finished, step.seq, step.name, self.attempt),
+            )
+            tx.execute(
+                "DELETE FROM job_step_failure WHERE seq=? AND attempt=? AND name=? AND number=?",
+                (step.seq, self.attempt, step.name, INTERRUPTED),
             )
 
 

@@ -6,14 +6,22 @@ from typing import Final
 
 import msgspec
 
+from embedq.message import ErrorInfo
 from embedq.storage.dialect import NO_LIMIT, among_selected
 from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.timeline import STEP_FAILURES_MAX, StepFailure
+
+#: The `number` of an interrupted call. Those of other calls start at 1.
+INTERRUPTED: Final = 0
 
 _SAVE_START: Final = """
 INSERT INTO job_state(seq,started)
 SELECT seq,started FROM delivery WHERE seq=? AND grp=? AND ended IS NULL
 ON CONFLICT(seq) DO UPDATE SET started=excluded.started WHERE job_state.started IS NULL
+"""
+_OUTCOME: Final = """
+SELECT 1 FROM job_step WHERE seq=? AND name=?
+UNION ALL SELECT 1 FROM job_step_failure WHERE seq=? AND name=? AND failed>? LIMIT 1
 """
 _OLDER_FAILURES: Final = (
     f"SELECT id FROM job_step_failure WHERE seq=? ORDER BY +id DESC LIMIT {NO_LIMIT} OFFSET ?"
@@ -51,3 +59,22 @@ class SaveStepFailures(Op, msgspec.Struct):
             f"DELETE FROM job_step_failure WHERE {among_selected('id', _OLDER_FAILURES)}",
             (self.seq, STEP_FAILURES_MAX),
         )
+
+
+class SaveInterruptedSteps(Op, msgspec.Struct):
+    """Store that an attempt has ended during some steps, unless their worker stored an outcome."""
+
+    seq: int
+    attempt: int
+    #: The start time of each step.
+    steps: dict[str, int]
+    now: int
+    error: ErrorInfo
+
+    def execute(self, tx: Transaction) -> None:
+        failures = [
+            StepFailure(name, INTERRUPTED, self.now, self.error)
+            for name, started in self.steps.items()
+            if not tx.execute(_OUTCOME, (self.seq, name, self.seq, name, started)).fetchone()
+        ]
+        SaveStepFailures(self.seq, self.attempt, failures).execute(tx)
