@@ -445,7 +445,7 @@ def _jobs(backend: Backend) -> list[Metric]:
     )
     durations = Metric(
         "embedq_job_duration_seconds",
-        "Duration of successful attempts. The quantiles cover the last hour.",
+        "Duration of successful jobs and whole workflows. The quantiles cover the last hour.",
         "summary",
     )
     recent = {stats.name: stats for stats in backend.admin.job_stats("hour")}
