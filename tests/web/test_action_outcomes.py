@@ -201,8 +201,10 @@ def test_retry_of_a_job_with_work_to_undo_is_explained_as_its_cleanup(broker):
         broker.get_job(embedq.current_job().id).cancel(cleanup=True)
         raise ConnectionError
 
-    handle = job.enqueue()
-    assert "cancellation with cleanup is due" in in_state(handle, "retrying").why_waiting()
+    handle = in_state(job.enqueue(), "retrying")
+    assert review(broker).cancel()  # the host has then processed all pending cancellations
+    assert "cancellation with cleanup is due" in handle.why_waiting()
+    assert handle.status().attempts == 1
 
 
 def test_api_shows_the_cause_of_a_spark_error(broker, api):

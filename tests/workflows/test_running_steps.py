@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 import time
+from unittest import mock
 
 import pytest
 
@@ -92,13 +93,13 @@ def test_step_that_a_crash_interrupts_has_failed(deploy_pool):  # noqa: F811
 
 
 def test_reports_do_not_call_an_applications_mock_of_sleep(path, monkeypatch):
-    callers, finish, sleep = set(), threading.Event(), time.sleep
+    callers, finish = set(), threading.Event()
 
-    def recorded_sleep(seconds):
+    def record(_):
         callers.add(threading.current_thread().name)
-        sleep(seconds)
+        return mock.DEFAULT
 
-    monkeypatch.setattr(time, "sleep", recorded_sleep)
+    monkeypatch.setattr(time, "sleep", mock.Mock(wraps=time.sleep, side_effect=record))
     with Broker(path, durability="normal") as broker:
         handle = broker.job(lambda: step("wait", finish.wait, TIMEOUT_S), name="flow").enqueue()
         wait_until(lambda: entries(broker, handle) == [("wait", "running", None)])
