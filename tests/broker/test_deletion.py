@@ -15,12 +15,13 @@ from embedq.broker.limits.options import parse_limits
 from embedq.broker.registry import DeclareGroupTask
 from embedq.broker.staging import PlainBodies
 from embedq.errors import GroupNotFound, QueueNotFound, StaleLease
-from embedq.message import Draft, draft
+from embedq.message import Draft, ErrorInfo, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import PutPlain
 from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines
 from embedq.storage.read.jobs import JobProgress, ScheduleDefinition
 from embedq.storage.read.journal import StepError
+from embedq.storage.read.timeline import StepFailure
 from embedq.storage.staged import Part
 from tests.broker.support import TIMEOUT_S, die, open_test_engine, plain, rows
 from tests.polling import wait_until
@@ -163,6 +164,8 @@ def use_every_table(engine, clock, name):
         admin.job_save_step(name, lease.seq, lease.counter, "step", b"1")
         errors = [StepError("failed", 1, "caught", b"{}")]
         admin.job_save_step_errors(name, lease.seq, lease.counter, errors)
+        failures = [StepFailure("plain", 1, engine.now_ms(), ErrorInfo("ValueError", "no"))]
+        admin.job_save_step_failures(name, lease.seq, lease.counter, 1, failures)
         admin.job_save_progress(name, lease.seq, lease.counter, JobProgress(1))
         admin.job_save_logs([(lease.seq, LogChunk(1, 1, 0, 1, encode_lines([LogLine(1)])))])
     succeeded, redriven, failed, cancelled, retried, parent = leases

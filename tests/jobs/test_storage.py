@@ -57,6 +57,8 @@ def populate(path, backup=None):
         broker.job(lambda: None, name="late").using(delay="1h").enqueue().signal("early", 1)
         once = step.using(retry=RetryPolicy(max_attempts=1))
         broker.job(lambda: once("parse", int, "x"), name="failing").enqueue()
+        no_retry = RetryPolicy(max_attempts=1)
+        broker.job(lambda: step("parse", int, "x"), name="plain", retry=no_retry).enqueue()
         broker.join(TIMEOUT_S)
         if backup:
             broker.backend.backup(backup)
