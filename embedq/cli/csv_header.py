@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 #: A number or date, which is unlikely to be a column name.
 VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
+_DIGIT: Final = re.compile(r"[0-9]")
 
 
 class Row(NamedTuple):
@@ -52,7 +54,25 @@ def find_header(rows: Sequence[Row]) -> Header:
             # Without a number or date, the row below could be the header row.
             doubtful = len(rows[index].fields) == 1 or not _has_value(below)
             header = Header(index, lacks_label=True, doubtful=doubtful)
-    return header if header.doubtful or _has_only_titles(rows, header.position) else Header(0)
+    above, (names, *data) = rows[: header.position], rows[header.position :]
+    if header.lacks_label:
+        names = names._replace(fields=["", *names.fields])
+    return header if not above or _has_only_titles(above, names, data) else Header(0)
+
+
+def find_second_header(rows: Sequence[Row]) -> Row | None:
+    """Return a row after an empty row that could be the header row instead of the first one.
+
+    The rows above it would be a preamble, which usually has two columns: names and values.
+    """
+    columns = rows[0].filled()
+    for index, (row, below) in enumerate(pairwise(rows[1:]), 2):
+        is_candidate = row.after_gap and not below.after_gap and row.filled() == columns
+        if not is_candidate or _has_value(row):
+            continue
+        if _names_numbers(row, rows[index:]) or (len(columns) == 2 and not _with_digits(row)):
+            return row
+    return None
 
 
 def lacks_label(rows: Sequence[Row]) -> bool:
@@ -70,19 +90,30 @@ def _has_value(row: Row) -> bool:
     return any(VALUE.fullmatch(field.strip()) for field in row.fields)
 
 
-def _has_only_titles(rows: Sequence[Row], position: int) -> bool:
-    """Return whether the rows above `position` are clearly not part of the table."""
-    if position == 0:
-        return True
-    header = rows[position]
-    below = rows[position + 1 :]
-    widest = max(len(row.filled()) for row in rows[:position])
-    # A stray cell makes one row wider than the header row, but not most rows below it.
-    wider = sum(len(row.filled()) > widest for row in below)
-    if _has_value(header) or (widest > 1 and 2 * wider <= len(below)):
+def _has_only_titles(above: Sequence[Row], header: Row, below: Sequence[Row]) -> bool:
+    """Return whether the rows above `header` are clearly not part of the table."""
+    # A row with stray cells is the only one that uses their columns.
+    if _has_value(header) or _used_columns(below) <= _used_columns(above):
         return False
-    if header.after_gap:
-        return True
-    # A row that fills most of the width is a header row in which a name is missing.
-    is_narrow = 2 * len(rows[position - 1].filled()) <= len(header.filled())
-    return is_narrow and bool(below) and (widest > 1 or len(below) + 1 >= position)
+    if not header.after_gap:
+        # A row that fills half of the width is a header row in which names are missing.
+        is_narrow = 2 * len(above[-1].filled()) < max(len(header.filled()), 3)
+        return is_narrow and _names_numbers(header, below)
+    is_heading = len(above) <= len(below) + 1 and all(len(row.filled()) == 1 for row in above)
+    return is_heading or _names_numbers(header, below)
+
+
+def _used_columns(rows: Sequence[Row]) -> set[int]:
+    return {index for row in rows for index in row.filled()}
+
+
+def _names_numbers(header: Row, below: Sequence[Row]) -> bool:
+    """Return whether a column has a digit in all its values, but none in its name."""
+    columns = (header.filled() - _with_digits(header)) & _used_columns(below)
+    for row in below:
+        columns -= row.filled() - _with_digits(row)
+    return bool(columns)
+
+
+def _with_digits(row: Row) -> set[int]:
+    return {index for index, field in enumerate(row.fields) if _DIGIT.search(field)}

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from embedq.cli.csv_header import VALUE, Header, Row, find_header, lacks_label
+from embedq.cli.csv_header import VALUE, Header, Row, find_header, find_second_header, lacks_label
 from embedq.cli.csv_types import RowConverter
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Input, Line, too_long
@@ -77,7 +77,7 @@ class CsvReader:
         self._delimiter = (
             _parse_delimiter(delimiter) if delimiter else self._detect(sample, explicit=explicit)
         )
-        first, has_labels = self._locate_header(sample, explicit=explicit)
+        first, has_labels = self._locate_header(sample, explicit=explicit, renamed=bool(columns))
         self._title_lines = first - sample[0][0]
         texts = [text for number, text in sample if number >= first]
         # In a hand-written "a, b" file, the space belongs to the delimiter.
@@ -166,7 +166,7 @@ class CsvReader:
             widths = [len(row.fields) for row in rows[header.position :]] or [1]
             if widths[0] > 1:
                 is_ragged = len(set(widths[header.lacks_label :])) > 1
-                ranks[each] = (is_ragged, rows[header.position].line)
+                ranks[each] = (1 in widths, rows[header.position].line, is_ragged)
             elif 2 * widths.count(1) <= len(widths):
                 splitting.append(each)
         best = [each for each, rank in ranks.items() if rank == min(ranks.values())]
@@ -180,7 +180,9 @@ class CsvReader:
             raise self._error(number, problem, hint + _number_column_hint(dict(sample).values()))
         return best[0] if best else ","
 
-    def _locate_header(self, sample: list[tuple[int, str]], *, explicit: bool) -> tuple[int, bool]:
+    def _locate_header(
+        self, sample: list[tuple[int, str]], *, explicit: bool, renamed: bool
+    ) -> tuple[int, bool]:
         """Return the line of the header row, and whether it has no field for the row labels."""
         rows = _sample_rows(sample, self._delimiter)
         if not rows:
@@ -188,12 +190,15 @@ class CsvReader:
         header = Header(0, lacks_label(rows)) if explicit else find_header(rows)
         line = rows[header.position].line
         texts = dict(sample)
+        hint = "pass --header-row N with the line that has the column names"
         if header.doubtful:
             problem = "this row could be a title, or the column names of a table with row labels"
-            hint = "pass --header-row N with the line that has the column names"
             raise self._error(line, problem, hint + _number_column_hint(texts.values()))
-        # R quotes the names. Otherwise, an extra comma is more likely part of a value, as in 9,50.
-        is_certain = self._delimiter != "," or texts[line].startswith('"')
+        if not explicit and (second := find_second_header(rows[header.position :])):
+            problem = f"the column names could be on line {line} or line {second.line}"
+            raise self._error(line, problem, hint)
+        # R quotes the names or uses tabs. Otherwise, the extra field could be any, as in 9,50.
+        is_certain = renamed or self._delimiter == "\t" or texts[line].startswith('"')
         return line, header.lacks_label and is_certain
 
     def _parse(self, first: int, lines: Iterable[str], *, spaced: bool) -> Iterator[Row]:

@@ -127,7 +127,7 @@ def test_types_refer_to_the_new_names(load_csv):
 
 
 @pytest.mark.parametrize(
-    ("text", "names"), [(",Item,Qty\n0,a,\n", "sku,qty"), ("Item,Qty\na,3,x\n", "sku,qty,note")]
+    ("text", "names"), [(",Item,Qty\n0,a,\n", "sku,qty"), ("Item,Qty\na,3\n", "sku,qty,note")]
 )
 def test_columns_must_match_the_width_of_the_header_row(load_csv, text, names):
     assert "line 1: --columns" in load_csv(text, "--header-row", "1", "--columns", names).refusal

@@ -21,6 +21,7 @@ LOCALES = [(",", "."), (".", ","), (".", "'"), *((",", space) for space in " \u0
 #: Many small values, because only those below a million can be ambiguous.
 DIGITS = st.integers(-2000, 30_000) | st.integers(-(10**12), 10**12)
 DATE_FORMATS = ["%Y-%m-%d", "%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%b-%Y", "%B %d, %Y"]
+TITLES = st.sampled_from([[], ["Report"], ["", "Report"], ["Day", "7"]])
 WORDS = st.sampled_from(["Ann", "Oslo", "tea pot", "17", "9.5", "2027-01-31"])
 
 
@@ -93,7 +94,7 @@ def test_dates(days, date_format, midnight, delimiter):
 @given(
     data=st.data(),
     width=st.integers(2, 6),
-    titles=st.lists(st.sampled_from([[], ["Report"], ["", "Report"], ["Day", "7"]]), max_size=3),
+    titles=st.lists(TITLES, max_size=3, unique_by=tuple),
     padded=st.booleans(),
     labels=st.sampled_from([None, "pandas", "R"]),
     delimiter=DELIMITERS,
@@ -112,7 +113,9 @@ def test_header_row(data, width, titles, padded, labels, delimiter):
     rows = [*above, ["", *names] if labels == "pandas" else names, *table]
     quoting = csv.QUOTE_ALL if labels == "R" else csv.QUOTE_MINIMAL
     result = read(rows, delimiter, quoting)
-    if not any(titles) or (total > 3 and ["Day", "7"] not in titles and labels != "R"):
+    has_numbers = all(each[-1][0].isdigit() for each in table)
+    is_clear = has_numbers and total > 3 and ["Day", "7"] not in titles and labels != "R"
+    if is_clear or not any(titles):
         assert result == expected
     assert result == expected or "--header-row" in result
     assert read(rows, delimiter, quoting, header_row=len(above) + 1) == expected
