@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,8 +24,17 @@ def write_table(
     path: Path, name: str, columns: Mapping[str, type], rows: Iterable[Sequence[object]]
 ) -> None:
     """Write rows to a table in a new database. The caller must sync the file. Raises OSError."""
-    with _io_errors("the exported table"), closing(_open(str(path))) as database:
-        _insert(database, name, columns, rows)
+    try:
+        with closing(Database(sqlite3.connect(path), execute_plugins=False)) as database:
+            # An incomplete file is discarded, so it needs no crash recovery.
+            database.execute("PRAGMA journal_mode=MEMORY").fetchall()
+            database.execute("PRAGMA synchronous=OFF")
+            table = database.create_table(name, dict(columns))
+            for batch in _batches(rows):
+                with database.atomic():
+                    table.insert_all([list(columns), *batch], batch_size=_BATCH_ROWS)
+    except sqlite3.OperationalError as error:
+        raise OSError(f"cannot write the exported table: {error}") from error
 
 
 def read_tables(path: Path, names: Sequence[str]) -> Iterator[tuple[int, int, dict[str, Any]]]:
@@ -51,31 +60,6 @@ def read_tables(path: Path, names: Sequence[str]) -> Iterator[tuple[int, int, di
     except sqlite3.Error as error:
         hint = "export or copy the file again"
         raise InvalidPayload(f"cannot read {path}: {error}", hint=hint) from None
-
-
-def _open(path: str) -> Database:
-    database = Database(sqlite3.connect(path), execute_plugins=False)
-    # An incomplete file is discarded, so it needs no crash recovery.
-    database.execute("PRAGMA journal_mode=MEMORY").fetchall()
-    database.execute("PRAGMA synchronous=OFF")
-    return database
-
-
-@contextmanager
-def _io_errors(what: str) -> Iterator[None]:
-    try:
-        yield
-    except sqlite3.OperationalError as error:
-        raise OSError(f"cannot write {what}: {error}") from error
-
-
-def _insert(
-    database: Database, name: str, columns: Mapping[str, type], rows: Iterable[Sequence[object]]
-) -> None:
-    table = database.create_table(name, dict(columns))
-    for batch in _batches(rows):
-        with database.atomic():
-            table.insert_all([list(columns), *batch], batch_size=_BATCH_ROWS)
 
 
 def _batches(rows: Iterable[Sequence[object]]) -> Iterator[list[Sequence[object]]]:
