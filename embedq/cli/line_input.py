@@ -6,12 +6,10 @@ import codecs
 import os
 import stat
 from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import chain
 from typing import BinaryIO, Final, NamedTuple
 
-from embedq.cli.spool import Spool
-from embedq.clock import SystemClock
 from embedq.errors import InvalidOption, LimitExceeded
 from embedq.limits import LIMITS
 from embedq.platform.pipes import has_input
@@ -24,8 +22,6 @@ BATCH_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 16
 #: Input counts as idle if nothing arrives for this long.
 _IDLE_S: Final = 0.05
-#: How long a pipe that never becomes idle is read ahead.
-_READ_AHEAD_S: Final = 1.0
 
 #: A 1-based line number and the content.
 Line = tuple[int, bytes]
@@ -66,9 +62,20 @@ class Input:
         self._encoding = encoding
         self._binary = binary
         self._allow_nul = allow_nul
+        #: The descriptor of a pipe or a terminal, for which a read can wait.
         self._descriptor: int | None = None
         with suppress(OSError):  # an in-memory stream has no descriptor
-            self._descriptor = stream.fileno()
+            if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+                self._descriptor = stream.fileno()
+
+    def check_text(self) -> None:
+        """Refuse a file that cannot be decoded. A pipe is not read. Call it before `lines`."""
+        if self._descriptor is None and not self._binary:
+            start = self._stream.tell()
+            for _ in self._chunks(endings=False):
+                pass
+            self._stream.seek(start)
+            self.position = 0
 
     def peek(self, size: int) -> bytes:
         """Return the first `size` bytes, undecoded. Call it before `lines`."""
@@ -76,20 +83,16 @@ class Input:
             self._head += chunk
         return self._head[:size]
 
-    def lines(self, *, endings: bool = False, read_ahead: bool = False) -> Iterator[Line | None]:
+    def lines(self, *, endings: bool = False) -> Iterator[Line | None]:
         """Yield each line, and None before waiting.
 
         With `endings`, a line keeps its ending and a byte order mark, either of which can be part
-        of a quoted CSV value. With `read_ahead`, the available text is decoded before the first
-        line is yielded.
+        of a quoted CSV value.
         """
-        chunks = self._chunks(endings=endings)
-        if read_ahead and not self._binary:
-            chunks = self._read_ahead(chunks)
         mark = b"" if endings or self._binary else codecs.BOM_UTF8
         number = 1
         rest = bytearray()
-        for chunk in chunks:
+        for chunk in self._chunks(endings=endings):
             if chunk is None:
                 yield None
                 continue
@@ -119,26 +122,6 @@ class Input:
             yield chunk
             if self._descriptor is not None and not has_input(self._descriptor, _IDLE_S):
                 yield None
-
-    def _read_ahead(self, chunks: Iterator[bytes | None]) -> Iterator[bytes | None]:
-        """Hold back all of a file, or what a pipe delivers before it first becomes idle."""
-        is_file = self._descriptor is None or stat.S_ISREG(os.fstat(self._descriptor).st_mode)
-        clock = SystemClock()
-        deadline = None
-        is_idle = False
-        with closing(Spool()) as spool:
-            for chunk in chunks:
-                if chunk is None:
-                    is_idle = True
-                    break
-                spool.append(0, chunk)
-                deadline = deadline or clock.monotonic() + _READ_AHEAD_S
-                if not is_file and clock.monotonic() > deadline:
-                    break
-            yield from (data for _, data in spool)
-        if is_idle:
-            yield None
-        yield from chunks
 
     def _read(self) -> bytes:
         if self._descriptor is None:
@@ -174,15 +157,22 @@ def too_long(name: str, number: int) -> LimitExceeded:
 
 
 def batched(lines: Iterable[Line | None]) -> Iterator[Batch]:
-    """Group lines into batches. None ends the current batch, even if it is empty."""
+    """Group lines into batches. None ends the current batch, even if it is empty.
+
+    After Ctrl-C or SIGTERM, the last batch is still yielded, because a pipe cannot be read again.
+    """
     batch: list[Line] = []
     size = 0
-    for line in lines:
-        if line is not None:
-            batch.append(line)
-            size += len(line[1])
-        if line is None or len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
-            yield Batch(batch, idle=line is None)
-            batch, size = [], 0
+    try:
+        for line in lines:
+            if line is not None:
+                batch.append(line)
+                size += len(line[1])
+            if line is None or len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
+                full, batch, size = batch, [], 0
+                yield Batch(full, idle=line is None)
+    except (KeyboardInterrupt, SystemExit):
+        yield Batch(batch, idle=True)
+        raise
     if batch:
         yield Batch(batch, idle=True)

@@ -87,14 +87,33 @@ def test_invalid_last_line_of_a_large_file_stores_nothing(embedq, invalid):
     assert not embedq.db.exists()
 
 
-def test_pipe_is_decoded_ahead_until_it_is_idle(monkeypatch):
-    monkeypatch.setattr("embedq.cli.line_input._READ_BYTES", 4)
-    monkeypatch.setattr("embedq.cli.line_input._READ_AHEAD_S", float("inf"))
-    reader, writer = os.pipe()
-    os.write(writer, b"one\ntwo\n\xe9\n")
-    os.close(writer)
-    with os.fdopen(reader, "rb") as stream, pytest.raises(InvalidPayload, match="line 3"):
-        next(Input(stream, "f").lines(read_ahead=True))
+def test_lines_of_a_file_need_no_temporary_file(embedq, monkeypatch):
+    Path("f").write_bytes((b"x" * 99_999 + b"\n") * 20)
+    monkeypatch.setattr("tempfile.tempdir", "missing")
+    assert "20 messages" in embedq.ok("put", "q", "--lines", "--file", "f")
+
+
+def test_file_is_read_from_its_current_position():
+    Path("f").write_bytes(b"skipped\none\n")
+    with Path("f").open("rb") as stream:
+        stream.seek(8)
+        source = Input(stream, "f")
+        source.check_text()
+        assert list(source.lines()) == [(1, b"one")]
+
+
+@pytest.mark.parametrize("interrupt", [KeyboardInterrupt(), SystemExit(143)])
+def test_interrupt_stores_the_lines_that_were_read_from_a_pipe(embedq, monkeypatch, interrupt):
+    def read(_self):
+        for chunk in chunks:
+            return chunk
+        raise interrupt
+
+    chunks = iter([b"one\n", b"two\nthr"])
+    monkeypatch.setattr(Input, "_read", read)
+    monkeypatch.setattr(Input, "check_text", lambda _self: None)
+    assert "stored the first 2 lines" in embedq("put", "q", "-", "--lines").stderr
+    assert embedq.bodies() == ["one", "two"]
 
 
 @pytest.mark.parametrize("line", [b"a", b"longer"])
@@ -102,7 +121,7 @@ def test_first_line_of_a_pipe_does_not_wait_for_more_input(line):
     reader, writer = os.pipe()
     with os.fdopen(reader, "rb") as stream, os.fdopen(writer, "wb", buffering=0) as pipe:
         pipe.write(line + b"\n")
-        lines = Input(stream, "f").lines(read_ahead=True)
+        lines = Input(stream, "f").lines()
         assert [next(lines), next(lines)] == [(1, line), None]
         pipe.write(b"next\n")
         assert next(lines) == (2, b"next")

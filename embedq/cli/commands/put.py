@@ -283,7 +283,8 @@ class _Importer:
 
         def batches() -> Iterator[Batch]:
             nonlocal skipped
-            for batch in batched(source.lines(read_ahead=True)):
+            source.check_text()
+            for batch in batched(source.lines()):
                 lines = batch.lines
                 if not keep_empty and kind != BYTES:
                     lines = [each for each in lines if each[1].strip()]

@@ -1,0 +1,2 @@
+skipped
+one
