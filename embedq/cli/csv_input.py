@@ -120,9 +120,10 @@ class CsvReader:
                 raise self._error(number, "the header row is repeated", "remove this line")
             if len(fields) < required or "".join(fields[len(columns) :]).strip():
                 problem = f"expected {pluralize(required, 'field')}, got {len(fields)}"
-                hint = f"correct the row, and quote values that contain {self._delimiter!r}"
-                if not self._first_row:
-                    hint += "; if there is a title above the column names, pass --header-row N"
+                hint = (
+                    f"correct the row, and quote values that contain {self._delimiter!r}; "
+                    "if there is a title above the column names, pass --header-row N"
+                )
                 if len(columns) == 1 and self._delimiter == ",":
                     hint += _number_column_hint([",".join(fields)])
                 raise self._error(number, problem, hint)

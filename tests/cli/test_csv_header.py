@@ -21,7 +21,7 @@ import pytest
     ],
 )
 def test_data_row_does_not_become_the_header_row(load_csv, text):
-    assert "f.csv, line" in load_csv(text).refusal
+    assert "--header-row" in load_csv(text).refusal
 
 
 @pytest.mark.parametrize(
