@@ -66,11 +66,12 @@ def find_second_header(rows: Sequence[Row]) -> Row | None:
     The rows above it would be a preamble, which usually has two columns: names and values.
     """
     columns = rows[0].filled()
+    has_pairs = len(columns) == 2  # noqa: PLR2004
     for index, (row, below) in enumerate(pairwise(rows[1:]), 2):
         is_candidate = row.after_gap and not below.after_gap and row.filled() == columns
         if not is_candidate or _has_value(row):
             continue
-        if _names_numbers(row, rows[index:]) or (len(columns) == 2 and not _with_digits(row)):
+        if _names_numbers(row, rows[index:]) or (has_pairs and not _with_digits(row)):
             return row
     return None
 
