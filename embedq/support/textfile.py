@@ -84,7 +84,7 @@ def _not_text(source: str, line: int, encoding: str | None) -> InvalidPayload:
     return InvalidPayload(
         f"{source}, line {line}: got binary data or another encoding; expected text in {expected}",
         hint="name the encoding, such as --encoding cp1252; extract an archive or a compressed "
-        "file first, and save a workbook as CSV",
+        "file first, and save a workbook as CSV; `put --content-type bytes` stores any data",
         line=line,
     )
 

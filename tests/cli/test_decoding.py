@@ -51,7 +51,7 @@ def test_archive_is_refused(embedq, command, archive):
     Path("f").write_bytes(ARCHIVES[archive])
     code, error = embedq.error(*command.split())
     assert (code, error["code"]) == (2, "invalid_payload")
-    assert all(part in error["hint"] for part in ("--encoding", "extract"))
+    assert all(part in error["hint"] for part in ("--encoding", "extract", "--content-type bytes"))
     assert not embedq.db.exists()
 
 
