@@ -63,15 +63,12 @@ def find_header(rows: Sequence[Row]) -> Header:
 def find_second_header(rows: Sequence[Row]) -> Row | None:
     """Return a row after an empty row that could be the header row instead of the first one.
 
-    The rows above it would be a preamble, which usually has two columns: names and values.
+    The rows above it would be a preamble that is as wide as the table.
     """
     columns = rows[0].filled()
-    has_pairs = len(columns) == 2  # noqa: PLR2004
     for index, (row, below) in enumerate(pairwise(rows[1:]), 2):
         is_candidate = row.after_gap and not below.after_gap and row.filled() == columns
-        if not is_candidate or _has_value(row):
-            continue
-        if _names_numbers(row, rows[index:]) or (has_pairs and not _with_digits(row)):
+        if is_candidate and not _has_value(row) and _names_numbers(row, rows[index:]):
             return row
     return None
 
@@ -96,12 +93,14 @@ def _has_only_titles(above: Sequence[Row], header: Row, below: Sequence[Row]) ->
     # A row with stray cells is the only one that uses their columns.
     if _has_value(header) or _used_columns(below) <= _used_columns(above):
         return False
-    if not header.after_gap:
-        # A row that fills half of the width is a header row in which names are missing.
-        is_narrow = 2 * len(above[-1].filled()) < max(len(header.filled()), 3)
-        return is_narrow and _names_numbers(header, below)
+    # A row that fills half of the width is a header row in which names are missing.
+    if not header.after_gap and 2 * len(above[-1].filled()) >= max(len(header.filled()), 3):
+        return False
+    if _names_numbers(header, below):
+        return True
     is_heading = len(above) <= len(below) + 1 and all(len(row.filled()) == 1 for row in above)
-    return is_heading or _names_numbers(header, below)
+    has_three_names = len(header.filled()) >= 3 and not _with_digits(header)  # noqa: PLR2004
+    return is_heading and (header.after_gap or has_three_names)
 
 
 def _used_columns(rows: Sequence[Row]) -> set[int]:

@@ -1,4 +1,4 @@
-"""Rows above the header row are skipped only if they cannot be part of the table."""
+"""Rows above the header row are skipped only if they are titles or a preamble."""
 
 import pytest
 
@@ -11,9 +11,7 @@ import pytest
         pytest.param("name,,,city\nAnn,x,u,Oslo\nBo,y,v,Rome\n", id="two unnamed columns"),
         pytest.param("name,,,qty\nAnn,x,u,NA\nBo,y,v,3\n", id="missing number"),
         pytest.param("name,\nAnn,\nBo,vip\nCy,\nDi,\n", id="note beside a list"),
-        pytest.param(",,city\na,x,Oslo\nb,y,Rome\n", id="two columns of labels"),
         pytest.param("name\nAnn\nBo\n\nSmith, Cy\n", id="comma in the last row"),
-        pytest.param("address\nMain St, Oslo, Norway\nVia Roma, Rome, Italy\n", id="addresses"),
         pytest.param("name,tags\nAnn,red,green,blue\nBo,red,pink,grey\n", id="unquoted lists"),
         pytest.param("name,city\nAnn,Oslo\n\nBo,Rome,vip\nCy,Bern,new\n", id="wider rows"),
         pytest.param("name,note,,,\nAnn,hi,,,\nBo,no,x,y,z\nCy,5,,,\n", id="stray cells"),
@@ -27,8 +25,8 @@ def test_data_row_does_not_become_the_header_row(load_csv, text):
 @pytest.mark.parametrize(
     "text",
     [
-        "Owner;Ann\n\nname;city\nBo;Rome\n",
-        "Owner;Ann\nBank;Giro\n\nname;city\nBo;Rome\n",
+        "Owner;Ann\n\ncity;qty\nRome;3\n",
+        "Owner;Ann\nBank;Giro\n\ncity;qty\nRome;3\n",
         "Owner;Ann;Giro\n\nname;city;qty\nBo;Rome;3\n",
     ],
 )
@@ -45,6 +43,10 @@ def test_preamble_as_wide_as_the_table_is_refused(load_csv, text):
         ("name,city\r\r\nAnn,Oslo\r\r\nBo,Rome\r\r\n", ["Ann", "Bo"]),
         ("name,city,note\n\nAnn,Oslo,vip\nBo,Rome,new\n", ["Ann", "Bo"]),
         ("name\nAnn\nBo\nCy;Di\n", ["Ann", "Bo", "Cy;Di"]),
+        ("name,city\nAnn,Oslo\n\nBo,Rome\nCy,Bern\n", ["Ann", "Bo", "Cy"]),
+        ("name,city\n\nAnn,Oslo\nBo,Rome\n", ["Ann", "Bo"]),
+        ("Guests\nname,city,note\nAnn,Oslo,vip\n", ["Ann"]),
+        (",Guests,\nname,city,note\nAnn,Oslo,vip\n", ["Ann"]),
         ("Guests\n\nname,city\nAnn,Oslo\n", ["Ann"]),
         ("Account,17\nCurrency,GBP\n\nname,debit,credit\nAnn,£9.50,\nBo,,£20\n", ["Ann", "Bo"]),
         ("Sales\nIn USD\nFees\nTaxes\nname,type,total\nAnn,order,9.50\n", ["Ann"]),

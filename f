@@ -1,2 +1,0 @@
-skipped
-one
