@@ -23,6 +23,11 @@ _FRAME: Final = re.compile(r'^\s*File "(?P<file>[^"]*)", line \d+, in (?P<name>.
 _VARYING: Final = (
     # A quoted value. Quoted text with spaces, such as the error in a response, is not one.
     (re.compile(r"""(?<!\w)b?(?:'[^'\s]*'|"[^"\s]*")(?!\w)""", re.ASCII), "'…'"),
+    # The path of a URL. Its host is kept.
+    (re.compile(r"""(://[^/\s'"]*/)[^\s'"]*"""), r"\1…"),
+    # An absolute file path, which can have spaces if it is quoted.
+    (re.compile(r"""(?<!\w)(?:'/[^'\n]*'|"/[^"\n]*")"""), "'…'"),
+    (re.compile(r"""(?<![\w/\\])(?:/[\w.~-]+/|[A-Za-z]:\\)[^\s'"]*"""), "/…"),
     # An email address.
     (re.compile(r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+", re.ASCII), "#"),
     # A word with a digit: a number, a date or an id.
@@ -30,6 +35,8 @@ _VARYING: Final = (
     # A decimal number, a time or a list of the above.
     (re.compile(r"#(?:[.,:] ?#)+"), "#"),
 )
+#: A fingerprint also ignores quoted phrases, so that it covers an error with varying names.
+_QUOTED: Final = re.compile(r"""(?<!\w)(?:'[^'\n]*'|"[^"\n]*")(?!\w)""", re.ASCII)
 
 
 def error_location(
@@ -45,7 +52,7 @@ def error_location(
 
 
 def normalize_message(message: str | None) -> str:
-    """Replace numbers, ids, email addresses and quoted values with placeholders."""
+    """Replace numbers, ids, email addresses, paths and quoted values with placeholders."""
     text = (message or "").strip()[:_READ_MAX]
     for pattern, placeholder in _VARYING:
         text = pattern.sub(placeholder, text)
@@ -61,7 +68,7 @@ def fingerprint(kind: str | None, message: str | None, traceback: str | None) ->
     their category counts too.
     """
     frames = _frames(kind, message, traceback)[-FRAMES:]
-    parts = [kind or "", *(frames or [normalize_message(message)])]
+    parts = [kind or "", *(frames or [_QUOTED.sub("'…'", normalize_message(message))])]
     if spark_errors.is_spark_type(kind):
         parts.append(spark_errors.category(message or ""))
     return sha256("\n".join(parts).encode("utf-8", "replace")).hexdigest()[:LENGTH]

@@ -19,6 +19,8 @@ _MEMBER: Final = re.compile(r"^Sub-exception \d+ of \d+:\n", re.MULTILINE)
 #: What can follow the message of an error: a hint, or a Java stack trace.
 _AFTER_MESSAGE: Final = re.compile(r"\n(?:hint: |\t)")
 _QUOTED_NAME: Final = re.compile(r"(?<!\w)'([^'\n]*)'")
+#: Unlike other numbers, a status code such as that in "HTTP 404" says what kind of error it is.
+_STATUS_CODE: Final = re.compile(r"(?i)(?:http|status|code|error)\W{1,3}([1-5]\d\d)\b")
 
 
 class Cause(NamedTuple):
@@ -73,4 +75,5 @@ def cause_key(error: ErrorInfo) -> list[object]:
 def _message_key(kind: str, message: str) -> tuple[str, ...]:
     # The timeouts of all waits have the same stack, and differ only in the quoted name.
     names = _QUOTED_NAME.findall(message) if kind == "TimeoutError" else []
-    return tuple(map(normalize_message, [headline(kind, message), *names]))
+    text = headline(kind, message)
+    return (*map(normalize_message, [text, *names]), *_STATUS_CODE.findall(text)[:1])

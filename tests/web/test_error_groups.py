@@ -5,11 +5,13 @@ from contextlib import suppress
 import msgspec
 import pytest
 
-from embedq import JobFailed, Reject, RetryPolicy, gather
+import embedq.web
+from embedq import Broker, JobFailed, Reject, RetryPolicy, gather
 from embedq.access.records import DeadCause
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.web.error_groups import fingerprint_of, subgroup_of
-from tests.web.harness import dead_letter, links, text_of
+from embedq.web.views import dead_letters
+from tests.web.harness import TOKEN, Client, dead_letter, links, text_of
 
 FRAME = '  File "/app/shop.py", line 7, in ship\n    raise error\n'
 DIFFERENT = [
@@ -18,6 +20,10 @@ DIFFERENT = [
     ('400: {"error": "card declined"}', '400: {"error": "test order"}'),
     ("1 invalid field\naddress is missing", "1 invalid field\ntotal is negative"),
     ("订单17已取消", "订单17缺少地址"),
+    ("HTTP 404", "HTTP 500"),
+    ("request 7 failed: status_code=429", "request 8 failed: status_code=400"),
+    ("no response from https://bank.example/pay", "no response from https://mail.example/pay"),
+    ("invalid read/write/seek", "invalid read/lock/seek"),
 ]
 EQUAL = [
     ("order 7 is late by 1.5 s", "order 4711 is late by -20 s"),
@@ -27,6 +33,11 @@ EQUAL = [
     ("unknown currency 'XYZ'", 'unknown currency "ABC"'),
     ("no stock for [1, 22, 3]", "no stock for [4]"),
     ("expired at 2027-01-08T10:45:52.120", "expired at 2026-12-31T00:00:00"),
+    ("HTTP 503 after 120 ms", "HTTP 503 after 450 ms"),
+    ("no response from https://shop.example/ann?a=b", "no response from https://shop.example/bob"),
+    ("cannot parse /data/ann/in.csv", "cannot parse /data/bob/out.csv"),
+    ("cannot parse C:\\data\\ann.csv", "cannot parse C:\\data\\bob.csv"),
+    ("No such file: '/data/Ann Lee.pdf'", "No such file: '/data/Bob Roe.pdf'"),
 ]
 
 
@@ -115,3 +126,44 @@ def test_action_on_a_whole_fingerprint_says_that_it_has_several_errors(client, o
     confirmation = text_of(client.follow(everything, "/dead/purge"))
     assert "Purge 2 dead letters?" in confirmation
     assert "2 groups with different errors" in confirmation
+
+
+def test_rejections_that_differ_in_a_quoted_phrase_can_be_purged_together(client, orders):
+    for reason in ("no address", "unknown customer 'Ann Lee'", "unknown customer 'Bob Roe'"):
+        orders.put(1)
+        orders.get(timeout=0).reject(reason)
+    group = client.follow(client.page("/dead"), "/dead/group")
+    client.submit(client.follow(client.follow(group, "/dead/group"), "/dead/purge"))
+    assert [letter.detail for letter in orders.dead.list()] == ["no address"]
+
+
+@pytest.mark.parametrize("action", ["/dead/purge", "/dead/redrive"])
+def test_confirmation_lists_the_different_messages_of_a_group(client, orders, action, monkeypatch):
+    def confirmation(*keys):
+        for key in keys:
+            dead_letter(orders, 1, KeyError(key))
+        return text_of(client.follow(client.page("/dead"), action))
+
+    assert "different" not in confirmation("sku", "sku")
+    assert "2 different error messages: 2 KeyError: 'sku' 1 KeyError: 'zip'" in confirmation("zip")
+    text = confirmation(*"abcde")
+    assert "7 different error messages, most often:" in text
+    assert (text.count("KeyError"), "sample" in text) == (5, False)
+    monkeypatch.setattr(dead_letters, "_MESSAGES_COMPARED", 4)
+    assert "A sample of 4 has 4 different error messages:" in confirmation()
+
+
+def test_listed_messages_hide_the_secret_arguments_of_their_own_jobs(path):
+    with Broker(path) as broker:
+
+        @broker.job(name="login", retry=RetryPolicy(1))
+        def login(password: str):
+            raise KeyError(password)
+
+        for password in ("swordfish", "opensesame"):
+            with suppress(JobFailed):
+                login.enqueue(password).result(60)
+    with Broker(path, redact_args=["password"]) as broker:  # the stored errors are not redacted
+        client = Client(embedq.web.app(broker, token=TOKEN))
+        text = text_of(client.follow(client.page("/dead"), "/dead/purge"))
+    assert text.count("KeyError: '[hidden]'") == 2

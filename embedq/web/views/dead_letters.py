@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -26,6 +27,7 @@ from embedq.errors import EmbedqError, InvalidPayload, UniqueKeyHeld, UnknownMes
 from embedq.jobs.inspection import actions
 from embedq.message import ErrorInfo
 from embedq.support.humanize import pluralize, truncate
+from embedq.support.spark_errors import headline
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.error_causes import causes_of
@@ -47,6 +49,18 @@ _REQUESTED_BY: Final = "dashboard"
 _BATCH_SIZE: Final = 500
 _CAUSES_SHOWN: Final = 3
 _SUMMARY_CHARS: Final = 120
+_MESSAGES_COMPARED: Final = 500
+_MESSAGES_SHOWN: Final = 5
+
+
+class _Messages(NamedTuple):
+    """How many dead letters were compared, and how many different error messages they have."""
+
+    compared: int
+    is_sample: bool
+    different: int
+    #: The most frequent errors, with their counts.
+    frequent: list[tuple[int, ErrorInfo]]
 
 
 def group_list(context: Context) -> Response:
@@ -142,6 +156,7 @@ def letter_detail(context: Context) -> Response:
 def confirm(context: Context) -> Response:
     """Ask before redriving or purging. The form fixes the selection at what was counted."""
     fields: dict[str, object]
+    messages = None
     if "number" in context.params:
         queue, row = _letter(context)
         count, fields = 1, _letter_fields(context, queue, row)
@@ -158,6 +173,7 @@ def confirm(context: Context) -> Response:
         count, back = len(numbers), context.url("/dead/group", **fields)
         row = latest[0]
         fields.update(upto=numbers[-1], counted=count)
+        messages = _compare_messages(context, queue, numbers)
     subject = "It" if count == 1 else "They"
     if destructive := context.path == "/dead/purge":
         verb, text = "Purge", f"{subject} will be permanently deleted from {queue.name}."
@@ -172,11 +188,28 @@ def confirm(context: Context) -> Response:
         title=f"{verb} {pluralize(count, 'dead letter')}?",
         text=text,
         error=last_error(row),
+        messages=messages,
         button=verb,
         destructive=destructive,
         fields=fields,
         back=back,
     )
+
+
+def _compare_messages(context: Context, queue: StoredQueue, numbers: Sequence[int]) -> _Messages:
+    """Count the error messages of dead letters. In a large group, compare an even sample."""
+    step = math.ceil(len(numbers) / _MESSAGES_COMPARED)
+    rows = context.reader.dead_by_number(queue.id, numbers[::-step], 0)
+    by_message = defaultdict(list)
+    for row in rows:
+        error = last_error(row)
+        by_message[error.type, headline(error.type, error.message)].append(row.id)
+    frequent = [
+        (len(each), last_error(row))
+        for each in sorted(by_message.values(), key=len, reverse=True)[:_MESSAGES_SHOWN]
+        for row in _rows(context, queue, each[:1], bodies.PREVIEW_BYTES)  # for the redaction
+    ]
+    return _Messages(len(rows), step > 1, len(by_message), frequent)
 
 
 def redrive(context: Context) -> Response:
@@ -403,7 +436,7 @@ def _describe_selection(context: Context, queue: StoredQueue, latest: DeadRow) -
     if "subgroup" not in context.params:
         count = context.error_index(queue).group_count(context.text("fingerprint"))
         if count > 1:
-            return f"{count:,} groups with different errors, of which only the latest is shown"
+            return f"{count:,} groups with different errors"
     return _describe(context, queue, latest)
 
 
