@@ -162,7 +162,7 @@ def test_name_and_value_never_match_a_redacted_positional_argument(app):
     job = declare(app)
     handle, _ = job.enqueue("for tok_abc", "hunter2"), job.enqueue("tok_abc")
     assert found(app, "order=for") == [handle.id]
-    for search in ("password=hunter2", "password=h", "[hidden]", 'password="[', "tok_a"):
+    for search in ("password=hunter2", "password=h", "hidden", 'password="[', "tok_a"):
         assert found(app, search) == [], search
     assert found(app, "order=tok") == []
 
@@ -170,7 +170,7 @@ def test_name_and_value_never_match_a_redacted_positional_argument(app):
 def test_copied_marker_matches_regardless_of_the_hidden_value(app):
     job = declare(app)
     handles = [job.enqueue("a", password) for password in ("hunter2", "hidden", "[hidden]")]
-    for search in ("password=[hidden]", 'order="a", password="[hidden]"'):
+    for search in ("[hidden]", "password=[hidden]", 'order="a", password="[hidden]"'):
         assert found(app, search) == [handle.id for handle in reversed(handles)]
 
 

@@ -89,9 +89,17 @@ def test_redacted_values_cannot_be_searched(client, ship):
     ship.enqueue(2, password="hidden")
     for text in (
         *("hunter2", '"hunter2",', 'password="hunter2"', 'password="hun…', "hun…", "sk-123…"),
-        *('value="sk-123abc",', "hidden", "[hidden]", 'password="[hid…', "password=hidden,"),
+        *('value="sk-123abc",', "hidden", 'password="[hid…', "password=hidden,"),
     ):
         assert rows(client.page("/jobs", search=text)) == [], text
+
+
+def test_copied_marker_selects_only_jobs_that_show_it(client, ship):
+    handle = ship.enqueue(1, "sk-123abc")
+    for value in ("+49 30 123", "", "hidden"):
+        ship.enqueue(1, value)
+    for text in ('value="[hidden]"', "value=[hidden]", '"[hidden]"', "ship [hidden]"):
+        assert rows(client.page("/jobs", search=text)) == [handle.id], text
 
 
 def test_short_ids_of_messages_and_dead_letters(client, orders, request):

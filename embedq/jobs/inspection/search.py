@@ -47,6 +47,9 @@ ERRORS: Final = "errors"
 #: The jobs per scan of a search by words, some of which turn out not to match.
 _CANDIDATES: Final = 100
 _MARKERS: Final = (UNAVAILABLE, HIDDEN, "(hidden: the redact= function failed)")
+#: Replaces the markers in jobs and in searches. It has no letters, because the database tests the
+#: stored text: a match in a marker would show that the hidden text has the word.
+_ANY_MARKER: Final = "\N{OBJECT REPLACEMENT CHARACTER}"
 _NAME_AND_VALUE: Final = re.compile(r"\w[^=]*=.+")
 _TIME_HINT: Final = 'pass an aware datetime, such as datetime.now(UTC), or an age, such as "2h"'
 _monotonic = SystemClock.monotonic
@@ -105,8 +108,7 @@ def _words(search: object) -> tuple[str, ...]:
     with suppress(UnicodeEncodeError):
         if isinstance(search, str) and len(search) <= SEARCH_CHARS:
             search.encode()  # rejects lone surrogates
-            # Markers match nothing, so they are omitted from text that was copied with them.
-            words = _joined([search]).split() or search.lower().split()
+            words = _joined([search]).split()
             return tuple(dict.fromkeys(filter(None, map(_trimmed, words))))
     hint = "search for a few words, such as an order number"
     if type(search) is int:
@@ -330,6 +332,6 @@ def _named_forms(name: str, value: object) -> tuple[str, ...]:
 
 def _joined(parts: list[str]) -> str:
     text = "\n".join(parts)
-    for marker in _MARKERS:  # a match in a marker would show that the hidden text has the word
-        text = text.replace(marker, "\n")
+    for marker in _MARKERS:
+        text = text.replace(marker, _ANY_MARKER)
     return text.lower()
