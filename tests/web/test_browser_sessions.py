@@ -98,7 +98,8 @@ def test_edit_survives_the_login_of_an_application(broker, orders, protect):
     routes = [Route("/login", login, methods=["GET", "POST"]), Mount("/queues", protect(broker))]
     with serve(Starlette(routes=routes)) as url, new_page(f"{url}/queues/") as page:
         page.context.add_cookies([{"name": "user", "value": "staff", "url": url}])
-        page.goto("dead/edit?queue=orders&number=1")
+        with_password = url.replace("//", "//staff:secret@")  # as for Basic authentication
+        page.goto(f"{with_password}/queues/dead/edit?queue=orders&number=1")
         page.locator("textarea").fill(TEXT)
         page.context.clear_cookies()
         tab = submit_without_a_session(page)

@@ -6,7 +6,8 @@ const THEME_KEY = "embedq-theme";
 const REQUEST_TIMEOUT_MS = 30000;
 // A page is not updated while one of these exists.
 const IN_USE = "dialog[open], #selection :checked, #filters :focus";
-const HOME_URL = new URL("..", document.currentScript.src);
+// Only the path, because `fetch` refuses a URL with the user and password of Basic authentication.
+const HOME_URL = new URL(new URL("..", document.currentScript.src).pathname, location.origin);
 const byId = (id) => document.getElementById(id);
 
 // The script is not deferred, so that the theme applies before the first paint.
@@ -274,7 +275,7 @@ document.addEventListener("DOMContentLoaded", () => {
     url.searchParams.delete("unreopened");
     url.searchParams.delete("count");
     url.searchParams.delete("skipped");
-    history.replaceState(null, "", url);
+    history.replaceState(null, "", url.pathname + url.search + url.hash); // see HOME_URL
   }
   byId("theme").hidden = byId("show-shortcuts").hidden = false;
   byId("theme").addEventListener("click", toggleTheme);
