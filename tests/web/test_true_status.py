@@ -167,3 +167,8 @@ def test_statistics_can_be_sorted_and_times_are_exact_on_a_phone(box, broker, da
         for text, time in zip(shown, (job.finished_at, job.enqueued_at), strict=True):
             assert f"{time:%Y-%m-%d %H:%M:%S} UTC" in text
         assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
+
+        for width in (320, 390, 761, 961, 1000, 1121):
+            page.set_viewport_size({"width": width, "height": 800})
+            clipped = page.locator("#navigation").evaluate("n => n.scrollWidth - n.clientWidth")
+            assert clipped == 0, width
