@@ -153,6 +153,16 @@ def test_confirmation_lists_the_different_messages_of_a_group(client, orders, ac
     assert "A sample of 4 has 4 different error messages:" in confirmation()
 
 
+def test_confirmation_lists_the_different_causes_of_one_message(client, orders):
+    for key in ("sku", "zip"):
+        error = RuntimeError("cannot ship")
+        error.__cause__ = KeyError(key)
+        dead_letter(orders, 1, error)
+    text = text_of(client.follow(client.page("/dead"), "/dead/purge"))
+    for key in ("sku", "zip"):
+        assert f"1 RuntimeError: cannot ship caused by KeyError: '{key}'" in text
+
+
 def test_listed_messages_hide_the_secret_arguments_of_their_own_jobs(path):
     with Broker(path) as broker:
 

@@ -59,8 +59,8 @@ class _Messages(NamedTuple):
     compared: int
     is_sample: bool
     different: int
-    #: The most frequent errors, with their counts.
-    frequent: list[tuple[int, ErrorInfo]]
+    #: The most frequent errors, each with its count and its causes.
+    frequent: list[tuple[int, ErrorInfo, list[str]]]
 
 
 def group_list(context: Context) -> Response:
@@ -203,9 +203,11 @@ def _compare_messages(context: Context, queue: StoredQueue, numbers: Sequence[in
     by_message = defaultdict(list)
     for row in rows:
         error = last_error(row)
-        by_message[error.type, headline(error.type, error.message)].append(row.id)
+        message = headline(error.type, error.message)
+        causes = (row.reason, rejection_reason(row, error), *causes_of(error))
+        by_message[error.type, message, causes].append(row.id)
     frequent = [
-        (len(each), last_error(row))
+        (len(each), last_error(row), _describe_causes(context, row))
         for each in sorted(by_message.values(), key=len, reverse=True)[:_MESSAGES_SHOWN]
         for row in _rows(context, queue, each[:1], bodies.PREVIEW_BYTES)  # for the redaction
     ]
@@ -442,10 +444,18 @@ def _describe_selection(context: Context, queue: StoredQueue, latest: DeadRow) -
 
 def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
     """Describe what the subgroup of a dead letter has in common, or return ""."""
-    stored, error = context.reader.dead_cause(queue.id, row.id), last_error(row)
+    stored = context.reader.dead_cause(queue.id, row.id)
     parts = [f"job {stored.job}"] if stored is not None and stored.job else []
     if [group.id for group in queue.groups] != [row.group]:
         parts.append(f"group {group_name(queue, row.group)}")
+    text = ", ".join(parts + _describe_causes(context, row))
+    return text[:1].upper() + text[1:]
+
+
+def _describe_causes(context: Context, row: DeadRow) -> list[str]:
+    """Describe the reason and the underlying errors, which the last error does not show."""
+    error = last_error(row)
+    parts = []
     if rejection := rejection_reason(row, error):
         parts.append(f"rejected: {truncate(context.redact(rejection), _SUMMARY_CHARS)}")
     elif row.reason not in {error.type, "max_attempts"}:
@@ -457,5 +467,4 @@ def _describe(context: Context, queue: StoredQueue, row: DeadRow) -> str:
         parts.append(
             f"caused by {cause.jobs[-1]} ({summary})" if cause.jobs else f"caused by {summary}"
         )
-    text = ", ".join(parts)
-    return text[:1].upper() + text[1:]
+    return parts
