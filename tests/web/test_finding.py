@@ -81,7 +81,8 @@ def test_whatever_a_list_shows_for_a_job_finds_it(client, broker, box, ship):
                     assert handle.id in rows(client.page("/jobs", search=copied)), copied
             assert handle.id in client.page("/search", q=text), text
     assert rows(client.page("/jobs", search="order=4711,")) == [h.id for h in reversed(handles)]
-    assert rows(client.page("/jobs", search='"order": 47110')) == [other.id]
+    for text in ('"order": 47110', "order=47110,"):  # no comma follows its only argument
+        assert rows(client.page("/jobs", search=text)) == [other.id]
 
 
 def test_redacted_values_cannot_be_searched(client, ship):
