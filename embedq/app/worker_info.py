@@ -74,7 +74,8 @@ class WorkerInfo(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         queues: The queues that it consumes.
         concurrency: The total concurrency of its consumers.
         running: The number of running jobs and messages. Prefetched ones are not running.
-        jobs: Up to 100 of them as `RunningJob`, the longest-running first.
+        jobs: Up to 100 of them as `RunningJob`, the longest-running first. The start time of a
+            prefetched job is that of its claim, at most about 0.1 s before its function started.
         stuck: The number of threads and tasks that were abandoned, for example after a timeout,
             and have not returned. They do not count as running.
         stuck_jobs: Up to 100 of them as `RunningJob`, the longest-running first.
