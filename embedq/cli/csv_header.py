@@ -1,4 +1,4 @@
-"""Location of the header row among the first rows of a CSV file."""
+"""Recognition of the rows of a CSV file that are not data: titles, the header row and totals."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from typing import Final, NamedTuple
 
 #: A number or date, which is unlikely to be a column name.
 VALUE: Final = re.compile(r"[-+]?[0-9][0-9.,:/ -]*")
+_TOTALS: Final = re.compile(r"(grand )?(totals?|sum):?", re.IGNORECASE)
+#: A value that has digits but no letters, such as $1,250.00.
+_AMOUNT: Final = re.compile(r"\W*[0-9][\W0-9]*")
 _DIGIT: Final = re.compile(r"[0-9]")
 
 
@@ -82,6 +85,12 @@ def lacks_label(rows: Sequence[Row]) -> bool:
         and all(len(row.fields) == width + 1 for row in data)
         and any(row.fields[-1].strip() for row in data)
     )
+
+
+def has_totals(fields: Sequence[str]) -> bool:
+    """Return whether a row that is not empty has only a label such as "Total", and numbers."""
+    label, *values = filter(None, map(str.strip, fields))
+    return bool(_TOTALS.fullmatch(label) and values) and all(map(_AMOUNT.fullmatch, values))
 
 
 def _has_value(row: Row) -> bool:

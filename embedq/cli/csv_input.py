@@ -11,7 +11,15 @@ from typing import Final
 
 import msgspec
 
-from embedq.cli.csv_header import VALUE, Header, Row, find_header, find_second_header, lacks_label
+from embedq.cli.csv_header import (
+    VALUE,
+    Header,
+    Row,
+    find_header,
+    find_second_header,
+    has_totals,
+    lacks_label,
+)
 from embedq.cli.csv_types import RowConverter
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Input, Line, too_long
@@ -114,7 +122,9 @@ class CsvReader:
         required = max(index for index, name in enumerate(columns, 1) if name)
         has_unnamed = "" in columns
         headers = (self._header, columns)
+        count, number, fields = 0, 0, [""]
         for number, fields, _, marked in self._rows:
+            count += 1
             # A single value may equal its column's name.
             if fields in headers and (required > 1 or marked):
                 raise self._error(number, "the header row is repeated", "remove this line")
@@ -133,6 +143,9 @@ class CsvReader:
                 row.pop("", None)
             self._first_row = self._first_row or row
             yield number, row
+        if count > 1 and has_totals(fields):
+            hint = "remove this row or, if it is data, move it above another row"
+            raise self._error(number, "the last row appears to have totals", hint)
 
     def notes(self) -> list[str]:
         """Return what the user must be told about the rows that have been read."""

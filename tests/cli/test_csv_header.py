@@ -1,4 +1,4 @@
-"""Rows above the header row are skipped only if they are titles or a preamble."""
+"""The rows of a CSV file that are not data: titles, a preamble and totals."""
 
 import pytest
 
@@ -61,3 +61,17 @@ def test_every_row_of_the_table_is_read(load_csv, text, names):
 def test_columns_can_name_a_column_that_the_header_row_lacks(load_csv):
     result = load_csv("Item;Qty\na;3;x\n", "--header-row", "1", "--columns", "sku,qty,note")
     assert result.rows == [{"sku": "a", "qty": "3", "note": "x"}]
+
+
+@pytest.mark.parametrize("row", ["Total,,7", "TOTAL:,,-$7.50", ",Grand total,7", "Sum,2,7\n,,"])
+def test_row_of_totals_is_refused(load_csv, row):
+    refusal = load_csv(f"name,city,qty\nAnn,Oslo,3\nBo,Rome,4\n{row}\n").refusal
+    assert "line 4: the last row appears to have totals" in refusal
+
+
+@pytest.mark.parametrize(
+    "rows",
+    ["Total,,7\nBo,Rome,4", "Bo,Rome,4\nTotal,Paris 16,7", "Bo,Rome,4\nTotal,,", "Total,,7"],
+)
+def test_other_row_named_total_is_data(load_csv, rows):
+    assert "Total" in [row["name"] for row in load_csv(f"name,city,qty\n{rows}\n").rows]
