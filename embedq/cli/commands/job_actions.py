@@ -178,7 +178,8 @@ def signal(common: GlobalOptions, job_id: str, name: str, value: str, *, replace
             as_json=common.json,
         )
     result = {"id": job_id, "signal": name, "outcome": outcome.name.lower()}
-    output.print_result(result, outcome.value, as_json=common.json)
+    summary = f"job {job_id}, signal {name!r}: {outcome.value}"
+    output.print_result(result, summary, as_json=common.json)
 
 
 def _read_signal() -> bytes:
