@@ -36,6 +36,7 @@ from embedq.storage import read, schema, statements
 from embedq.storage.database import Connection
 from embedq.storage.ops import OpenSession
 from embedq.storage.ops.outbox import ReleaseOutboxKeys, SaveOutboxKeys, SaveOutboxReport
+from embedq.storage.ops.sign_outs import AddSignOut
 from embedq.storage.postgres import legacy
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.schema import columns_of
@@ -149,6 +150,7 @@ def fill(sandbox):
             SaveOutboxKeys("a", now, messages, None),
             SaveOutboxKeys("a", now + 1, [outbox.OutboxMessage("b", draft(b""), False)], None),
             ReleaseOutboxKeys(["a"]),
+            AddSignOut("a", now, 0),
             *(SaveOutboxReport(outbox.OutboxStatus(name, now)) for name in "aB"),
             OpenSession(TEXT, now, b"token", awaited=True, parent=1),
         ]
@@ -229,6 +231,7 @@ def arguments_of(engine):
         "queue_by_name.name": ["work", "plain"], "job_rows.name": [None, "Leaf"],
         "finished_in.queue": ["work"], "prefix": ["deleted:messages:"], "offset": [0, 1],
         "has_unfinished_run.queue": ["work", "plain"],
+        "is_signed_out.session": ["a", "b"], "running": [{}, {"a": now - 5}],
         "staged.name": [None, "a"], "tally.groups": [groups],
         "last_unsuccessful_wait.state": ["done", "timeout"],
         "accepts_correction.wait": waits, "plan.wait": waits, "has_winner.wait": waits,
