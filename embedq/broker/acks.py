@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 import msgspec
@@ -14,7 +14,6 @@ from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
 from embedq.broker.encoding import truncate_text
-from embedq.broker.jobs.running_steps import interrupted
 from embedq.broker.prefetched import load_times
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.refill import admit, advance_key
@@ -34,6 +33,12 @@ from embedq.storage.ops.prefetch import SetStarted
 from embedq.storage.read.job_logs import LogChunk
 from embedq.storage.rows import Waiting
 from embedq.storage.writer import Task
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.broker.jobs import running_steps
+else:
+    running_steps = lazy_module("embedq.broker.jobs.running_steps", globals())
 
 _session_of: Final = attrgetter("session")
 _decode_chunk = msgspec.msgpack.Decoder(LogChunk).decode
@@ -100,6 +105,12 @@ class SettleTask(Task):
             if lease.times is not None
         ]
         return [*starts, *self.ops()]
+
+    def _interrupted_steps(self, outcome: Outcome) -> Sequence[Op]:
+        """Return the operations that store the steps which `outcome` has interrupted."""
+        if not self._engine.running_steps:
+            return []
+        return running_steps.interrupted(self._engine, self._valid, outcome)
 
 
 class AckTask(SettleTask):
@@ -238,7 +249,7 @@ class RejectTask(SettleTask):
             )
             for lease in self._valid
         ]
-        return [*interrupted(self._engine, self._valid, self.outcome), *self._ops]
+        return [*self._interrupted_steps(self.outcome), *self._ops]
 
     def apply(self) -> None:
         """End the leases and record the dead letters."""

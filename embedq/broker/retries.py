@@ -17,7 +17,6 @@ from embedq.broker.crash_reports import crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import NOT_REPEATED
 from embedq.broker.failure_log import log_crash
-from embedq.broker.jobs.running_steps import interrupted
 from embedq.broker.leases import leases_by_group
 from embedq.broker.ready import Entry
 from embedq.broker.redaction import encode_error
@@ -91,7 +90,7 @@ class NackTask(SettleTask):
                 due = now + self._delay_ms
                 op = Fail(group.id, lease.seq, lease.attempt, now, self._outcome, due, self._error)
             self._planned.append((lease, op))
-        steps = interrupted(self._engine, self._valid, self._outcome)
+        steps = self._interrupted_steps(self._outcome)
         return [*steps, *(op for _, op in self._planned)]
 
     def apply(self) -> None:
@@ -186,7 +185,7 @@ class CrashTask(SettleTask):
         """Return a retry or dead-letter operation for each lease."""
         now = self._engine.now_ms()
         self._planned = [(lease, self._op(lease, now)) for lease in self._valid]
-        steps = interrupted(self._engine, self._valid, Outcome.CRASHED)
+        steps = self._interrupted_steps(Outcome.CRASHED)
         return [*steps, *(op for _, op in self._planned)]
 
     def _op(self, lease: Lease, now: int) -> Fail | MoveToDead:

@@ -33,7 +33,6 @@ from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
-from embedq.storage.ops.workflows import SignalOutcome
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
@@ -45,10 +44,11 @@ if TYPE_CHECKING:
     import asyncio
 
     from embedq.broker import redactor as redaction
-    from embedq.broker.jobs import suspension, waiting
+    from embedq.broker.jobs import signal_keys, suspension, waiting
     from embedq.jobs import context as job_context, failures
     from embedq.jobs.encoding import results, signals
 else:
+    signal_keys = lazy_module("embedq.broker.jobs.signal_keys", globals())
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
     redaction = lazy_module("embedq.broker.redactor", globals())
@@ -306,9 +306,10 @@ class JobHandle(Serializable, Generic[R]):
             raise invalid_value("replace", replace, "True or False")
         seq = self._stored_seq()
         outcome = backend.admin.job_signal(seq, name, data, dedup_key, replace=replace)
-        if outcome is SignalOutcome.KEY_REUSED:
+        if outcome is signal_keys.SignalOutcome.KEY_REUSED:
             return not replace  # a repeated event can differ in a detail, such as its time
-        return existing(outcome, self.id).is_stored or outcome is SignalOutcome.REPEATED
+        is_repeated = outcome is signal_keys.SignalOutcome.REPEATED
+        return is_repeated or existing(outcome, self.id).is_stored
 
     asignal = async_variant(signal)
     alogs = async_variant(logs)

@@ -29,13 +29,14 @@ from embedq.storage.ops.job_failures import delete_orphaned_failures, keep_faile
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.ops.journal import SaveCode
 from embedq.storage.ops.step_runs import EndStep, delete_orphaned_step_runs
-from embedq.storage.ops.timeline import INTERRUPTED
 from embedq.storage.read import jobs as job_queries, journal
 from embedq.storage.read.jobs import DETAIL_TABLES, JOB_GROUP, NEWER
 from embedq.storage.workflow_tracker import set_state
 
 #: How long a cancelled job is kept, and how often the old id of a redriven job is checked: a week.
 RECORD_TTL_MS: Final = 7 * 24 * 3600 * 1000
+#: The `number` of an interrupted call in `job_step_failure`. Those of other calls start at 1.
+INTERRUPTED: Final = 0
 _insert_job = partial(
     replace,
     "job",

@@ -9,10 +9,8 @@ import msgspec
 from embedq.message import ErrorInfo
 from embedq.storage.dialect import NO_LIMIT, among_selected
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.ops.jobs import INTERRUPTED
 from embedq.storage.read.timeline import STEP_FAILURES_MAX, StepFailure
-
-#: The `number` of an interrupted call. Those of other calls start at 1.
-INTERRUPTED: Final = 0
 
 _SAVE_START: Final = """
 INSERT INTO job_state(seq,started)
