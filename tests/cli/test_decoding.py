@@ -93,9 +93,9 @@ def test_lines_of_a_file_need_no_temporary_file(embedq, monkeypatch):
     assert "20 messages" in embedq.ok("put", "q", "--lines", "--file", "f")
 
 
-def test_file_is_read_from_its_current_position():
-    Path("f").write_bytes(b"skipped\none\n")
-    with Path("f").open("rb") as stream:
+def test_file_is_read_from_its_current_position(tmp_path):
+    (tmp_path / "f").write_bytes(b"skipped\none\n")
+    with (tmp_path / "f").open("rb") as stream:
         stream.seek(8)
         source = Input(stream, "f")
         source.check_text()
