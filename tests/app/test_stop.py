@@ -167,7 +167,8 @@ def handle(body):
 async def main():
     async with broker:
         orders.put("x")
-        await asyncio.Event().wait()
+        while True:  # see block()
+            await asyncio.sleep(0.05)
 
 def block():
     with broker:
