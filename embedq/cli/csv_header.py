@@ -76,6 +76,13 @@ def find_second_header(rows: Sequence[Row]) -> Row | None:
     return None
 
 
+def could_be_one_column(rows: Sequence[Row], position: int) -> bool:
+    """Return whether only its width shows that the row at `position` is the header row."""
+    header = rows[position]
+    is_below_one_name = position > 0 and not header.after_gap and len(rows[0].fields) == 1
+    return is_below_one_name and not _names_numbers(header, rows[position + 1 :])
+
+
 def lacks_label(rows: Sequence[Row]) -> bool:
     """Return whether the first row names all columns of the other rows except one."""
     names, *data = rows

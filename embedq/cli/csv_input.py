@@ -15,6 +15,7 @@ from embedq.cli.csv_header import (
     VALUE,
     Header,
     Row,
+    could_be_one_column,
     find_header,
     find_second_header,
     has_totals,
@@ -208,6 +209,11 @@ class CsvReader:
         if header.doubtful:
             problem = "this row could be a title, or the column names of a table with row labels"
             raise self._error(line, problem, hint + _number_column_hint(texts.values()))
+        # A space after each comma is usual in text, such as an address that lacks its quotes.
+        is_text = texts[line].count(", ") == texts[line].count(self._delimiter)
+        if is_text and could_be_one_column(rows, header.position):
+            problem = "this row could be the column names below a title, or a value with commas"
+            raise self._error(line, problem, f"{hint}, or quote the values that contain commas")
         if not explicit and (second := find_second_header(rows[header.position :])):
             problem = f"the column names could be on line {line} or line {second.line}"
             raise self._error(line, problem, hint)
