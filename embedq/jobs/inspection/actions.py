@@ -121,6 +121,8 @@ def cancel_one(
     record = existing(backend.admin.job_cancel(seq, force=force, cleanup=cleanup), job_id)
     if record.was_cancelled_while_running:
         outcome = ActionOutcome.CANCELLED_WHILE_RUNNING
+    elif cleanup and record.cleanup == "finished":  # it has compensated since the request
+        outcome = ActionOutcome.CLEANUP_STARTED
     elif record.state == "cancelled":
         outcome = ActionOutcome.CANCELLED
     elif record.state == "succeeded":
