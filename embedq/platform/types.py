@@ -71,8 +71,11 @@ class PollSet(Protocol):
     def register(self, fd: int, events: int, /) -> None:
         """Add a socket."""
 
-    def modify(self, fd: int, events: int, /) -> None:
-        """Change the events of a socket, without waking a thread that polls the set."""
+    def unregister(self, fd: int, /) -> None:
+        """Remove a socket."""
+
+    def poll(self, seconds: float, limit: int, /) -> list[tuple[int, int]]:
+        """Wait, and return the descriptor and the events of up to `limit` ready sockets."""
 
     def fileno(self) -> int:
         """Return the descriptor that is readable while a socket is ready."""

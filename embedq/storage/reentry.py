@@ -15,6 +15,12 @@ from embedq.support.locks import new_rlock
 class Guard(AbstractContextManager[object], Protocol):
     """A reentrant lock, acquired before a plain lock to record which thread holds that lock."""
 
+    def acquire(self, *, timeout: float) -> bool:
+        """Acquire the lock, and return whether that succeeded in time."""
+
+    def release(self) -> None:
+        """Release the lock."""
+
     def _is_owned(self) -> bool: ...
 
 

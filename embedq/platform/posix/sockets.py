@@ -26,11 +26,13 @@ SELECTOR_LOOP: Final[Callable[[], asyncio.AbstractEventLoop] | None] = None
 #: The number of sockets that such a loop can wait for.
 MAX_LOOP_SOCKETS: Final[int] = sys.maxsize
 HAS_UNIX_SOCKETS: Final[bool] = True
+#: The flag with which a packet socket reports a closed peer by an error instead of SIGPIPE.
+SEND_WITHOUT_SIGNAL: Final[int] = int(getattr(socket, "MSG_NOSIGNAL", 0))
 #: Whether `unacknowledged_bytes` can read the send queue of a TCP socket.
 REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
 
 #: Linux `struct ucred`: pid, uid, gid.
-_CREDENTIALS: Final = struct.Struct("3i")
+_CREDENTIALS: Final = struct.Struct("iII")
 #: Linux `struct tcp_info`, up to `tcpi_last_data_recv` in milliseconds.
 _TCP_INFO: Final = struct.Struct("52xI")
 _MAX_MESSAGE_BYTES: Final = 1 << 16
@@ -57,6 +59,18 @@ def new_poller() -> Poller:
 def new_poll_set() -> PollSet | None:
     """Return a set of sockets that can be polled, or None if the platform has no epoll."""
     return select.epoll(1) if hasattr(select, "epoll") else None
+
+
+def new_packet_socket() -> socket.socket:
+    """Return a non-blocking Unix socket that keeps the boundaries of packets.
+
+    Raises OSError wherever `new_poll_set` returns None, which includes gevent.
+    """
+    if not hasattr(select, "epoll"):
+        raise OSError(errno.EPROTONOSUPPORT, "packet sockets need Linux, without gevent")
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    sock.setblocking(False)
+    return sock
 
 
 def unix_family() -> int:
@@ -214,6 +228,15 @@ def peer_pid(fd: int) -> int | None:
         return None
     pid: int = _CREDENTIALS.unpack(credentials)[0]
     return pid if pid > 0 else None
+
+
+def peer_uid(sock: socket.socket, /) -> int | None:
+    """Return the user of a Unix socket's peer, or None if the platform does not report it."""
+    if sys.platform != "linux":
+        return None
+    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    uid: int = _CREDENTIALS.unpack(credentials)[1]
+    return uid
 
 
 def send_sockets(channel: socket.socket, sockets: Sequence[socket.socket], _pid: int, /) -> None:

@@ -25,6 +25,7 @@ WRITABLE: Final[int] = 4
 #: The FD_SETSIZE of Python's `select`, which raises ValueError for more sockets.
 MAX_LOOP_SOCKETS: Final[int] = 512
 HAS_UNIX_SOCKETS: Final[bool] = False
+SEND_WITHOUT_SIGNAL: Final[int] = 0
 REPORTS_TCP_ACKS: Final[bool] = False
 
 _MAX_MESSAGE_BYTES: Final = 1 << 16
@@ -75,6 +76,10 @@ def new_poller() -> Poller:
 
 def new_poll_set() -> PollSet | None:
     return None
+
+
+def new_packet_socket() -> socket.socket:
+    raise OSError(errno.EAFNOSUPPORT, "Python has no Unix sockets on Windows")
 
 
 def unix_family() -> int:
@@ -143,6 +148,10 @@ def seconds_since_receive(_fd: int, /) -> float | None:
 
 
 def peer_pid(_fd: int, /) -> int | None:
+    return None
+
+
+def peer_uid(_sock: socket.socket, /) -> int | None:
     return None
 
 
