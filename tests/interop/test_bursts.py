@@ -207,9 +207,15 @@ def receive_burst(broker, connect, publish, gate):
 def test_burst_waits_for_the_group_lookup_of_an_earlier_consumer(
     broker, lookups, publish, connect
 ):
-    if broker.queue("q/1").policy.max_length is None:
-        broker.queue("q/1").group("first", start="auto")
-    assert receive_burst(broker, connect, publish, lookups["default"]) == SHORT_BURST
+    queue = broker.queue("q/1")
+
+    def publish_and_consume(bodies):
+        publish(bodies)
+        if queue.policy.max_length is None:
+            # A group that is created later would miss the messages that this one has settled.
+            queue.get_many(len(bodies), group="first", auto_ack=True)
+
+    assert receive_burst(broker, connect, publish_and_consume, lookups["default"]) == SHORT_BURST
 
 
 @pytest.mark.parametrize("broker", [SMALL], indirect=True)
@@ -235,5 +241,7 @@ def test_put_waits_for_earlier_group_lookups_only(broker, lookups, publish):
         lookups["default"].opened.set()
         assert first() == [b"early"]
         publish([])
+        # The ack follows the delivery, and a new group receives every unsettled message.
+        wait_until(lambda: broker.queue("q/1").stats().length == 0)
         lookups["second"].opened.set()
         assert first() == second() == [b"late"]
