@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -20,6 +21,41 @@ def test_ratios_are_computed_within_each_round():
     assert "missing" not in table
 
 
+def test_baseline_is_compared_with_the_peer_and_with_this_checkout():
+    samples = {"a": [60], "a [old]": [20], "b": [30], "b [old]": [5], "peer": [10]}
+    table = runner.table(samples, [("a", "peer"), ("a", "b")], [" [old]"])
+    assert "| a [old] ÷ peer | 2.00 |" in table
+    assert "| a [old] ÷ b [old] | 4.00 |" in table
+    assert "| a ÷ a [old] | 3.00 |" in table
+
+
+def test_peer_is_not_repeated_for_baselines(tmp_path, monkeypatch):
+    measured = []
+
+    def measure(_suite, case, checkout, _options, _round_number):
+        measured.append((case, checkout))
+        return {case: 1}
+
+    monkeypatch.setattr(runner, "measure", measure)
+    baselines = [tmp_path / "one", tmp_path / "two"]
+    for each in baselines:
+        (each / "embedq").mkdir(parents=True)
+    options = [f"--baseline={each}" for each in baselines]
+    assert runner.main(["clients", "--only=get . ack", "--rounds=1", *options]) == 0
+    current = runner.PACKAGE.parents[1]
+    assert measured == [
+        ("get + ack", current),
+        *(("get + ack", each.resolve()) for each in baselines),
+        ("Redis get + ack", current),
+    ]
+
+
+def test_baseline_that_is_no_checkout_is_refused(tmp_path, capsys):
+    with pytest.raises(SystemExit):
+        runner.main(["commits", "--only=^$", f"--baseline={tmp_path}"])
+    assert "has no folder embedq" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "case"),
@@ -27,6 +63,7 @@ def test_ratios_are_computed_within_each_round():
         ("producers", "put over IPC"),
         ("consumers", "2 worker processes"),
         ("consumers", "one key, batches of 100"),
+        ("clients", "aenqueue, 8 tasks"),
         ("scaling", "stats ms, 300 queues"),
         ("listeners", "TMQ"),
         ("job_limits", "jobs beside an exhausted rate"),
@@ -53,24 +90,48 @@ def test_cases_inherit_the_python_path_after_the_checkout(tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
-def test_producer_processes_print_a_row(tmp_path, capsys):
-    options = ["--only=^enqueue, 4", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
-    assert runner.main(["producer_processes", *options]) == 0
-    assert "| enqueue, 4 processes" in capsys.readouterr().out
+@pytest.mark.parametrize(
+    ("suite", "pattern", "row"),
+    [
+        ("producer_processes", "^enqueue and run, 1 process$", "enqueue and run, 1 process"),
+        ("producer_processes", "^enqueue, 4 processes$", "enqueue, 4 processes"),
+        ("clients", "^get . put", "get + put + ack"),
+        ("http_api", "in a client", "client's POST /jobs"),
+    ],
+)
+def test_case_with_clients_prints_a_row(suite, pattern, row, tmp_path, capsys):
+    options = [f"--only={pattern}", "--rounds=1", "--scale=0.01", f"--dir={tmp_path}"]
+    assert runner.main([suite, *options]) == 0
+    assert f"| {row} |" in capsys.readouterr().out
+
+
+def test_completion_rate_includes_the_time_until_the_last_result(tmp_path, monkeypatch):
+    polls = []
+
+    def completed():
+        """Complete one job per poll. Each poll takes one second of the replaced clock."""
+        polls.append(None)
+        return len(polls)
+
+    monkeypatch.setattr(producer_processes, "producer_pool", lambda *_: nullcontext([]))
+    monkeypatch.setattr(producer_processes, "run_phase", lambda *_: 3)
+    monkeypatch.setattr(producer_processes, "perf_counter", lambda: len(polls))
+    assert producer_processes.completion_rate(None, 1, Run(tmp_path, scale=1), completed) == 1
+    assert len(polls) == 6
 
 
 @pytest.mark.slow
 def test_jobs_that_producers_did_not_store_are_reported(tmp_path):
     run = Run(tmp_path, scale=0.001)
-    with Broker(run.path, role="host"), pytest.raises(RuntimeError, match="7 jobs; expected 8"):
-        producer_processes.total_rate(producer_processes.embedq_producer, 1, run, lambda: 7)
+    with Broker(run.path, role="host"), pytest.raises(RuntimeError, match="has 1 jobs; expected"):
+        producer_processes.enqueue_rate(producer_processes.embedq_producer, 1, run, lambda: 1)
 
 
 @pytest.mark.slow
 def test_a_failed_producer_is_reported(tmp_path):
     not_a_producer = len
     with pytest.raises(RuntimeError, match="a producer process has failed"):
-        producer_processes.total_rate(not_a_producer, 2, Run(tmp_path, scale=0.001), lambda: 0)
+        producer_processes.enqueue_rate(not_a_producer, 2, Run(tmp_path, scale=0.001), lambda: 0)
 
 
 def test_a_job_of_pgqueuer_counts_until_its_outcome_is_committed():
@@ -102,6 +163,15 @@ def test_sync_delay_reaches_the_syncs_of_sqlite(tmp_path, capsys):
     options = ["--only=^put$", "--rounds=1", "--scale=0.001", f"--dir={tmp_path}"]
     assert runner.main(["commits", "--sync-delay=0.1", *options]) == 0
     assert "| put, syncs per 1,000 | 1,0" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@needs("LD_PRELOAD")
+def test_case_can_have_its_own_sync_delay(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("benchmarks.commits.SYNC_DELAYS", {"put": 0.1}, raising=False)
+    options = ["--only=^put$", "--rounds=1", "--scale=0.001", f"--dir={tmp_path}"]
+    assert runner.main(["commits", *options]) == 0
+    assert "| put, syncs per 1,000 |" in capsys.readouterr().out
 
 
 def test_library_that_was_not_preloaded_is_reported(monkeypatch):

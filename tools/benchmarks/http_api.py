@@ -18,6 +18,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Mount, Route
 
 import embedq.web
+from benchmarks.libraries import client_of_idle_host
 from benchmarks.measure import TIMEOUT_S, Case, Run, wait_until
 from embedq import Broker
 from embedq.web.server import bind
@@ -79,9 +80,9 @@ def receive(connection: socket.socket) -> None:
         raise RuntimeError(f"expected status 201, got {response!r}")
 
 
-def enqueueing(run: Run) -> dict[str, float]:
-    """Alternate between the two routes. The client is another process, and no job runs."""
-    broker, count = Broker(run.path), run.count(200)
+def post_rates(broker: Broker, run: Run) -> dict[str, float]:
+    """Alternate between the two routes. The HTTP client is another process, and no job runs."""
+    count = run.count(200)
     job = broker.job(name="add")(add)
 
     async def bare(request: Request) -> JSONResponse:
@@ -99,6 +100,17 @@ def enqueueing(run: Run) -> dict[str, float]:
             samples.setdefault(f"{name}, per CPU second", []).append(per_cpu_second)
         broker.queue("add").purge()
     return {name: median(values) for name, values in samples.items()}
+
+
+def enqueueing(run: Run) -> dict[str, float]:
+    """The web server's process is the host."""
+    return post_rates(Broker(run.path), run)
+
+
+def enqueueing_in_client(run: Run) -> dict[str, float]:
+    """The web server's process is a client of the host."""
+    with client_of_idle_host(run) as broker:
+        return {f"client's {name}": value for name, value in post_rates(broker, run).items()}
 
 
 def has_waiters(broker: Broker, count: int) -> bool:
@@ -130,11 +142,16 @@ def waiting(run: Run) -> dict[str, float]:
     return {name: median(values) for name, values in samples.items()}
 
 
-CASES: dict[str, Case] = {"enqueueing over HTTP": enqueueing, "waiting over HTTP": waiting}
+CASES: dict[str, Case] = {
+    "enqueueing over HTTP": enqueueing,
+    "enqueueing over HTTP in a client": enqueueing_in_client,
+    "waiting over HTTP": waiting,
+}
 RATIOS = [
     (f"{name}{unit}", f"{baseline}{unit}")
     for name, baseline in [
         ("POST /jobs", "bare route"),
+        ("client's POST /jobs", "client's bare route"),
         ("waiting requests", "no waiting request"),
     ]
     for unit in ("", ", per CPU second")

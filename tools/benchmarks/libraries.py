@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from benchmarks.measure import BODY, Run
+from benchmarks.postgres_processes import remote_host
 from embedq import Broker
 
 SYNCHRONOUS_FULL = 2
@@ -45,6 +46,17 @@ def embedq(run: Run, **options: Any) -> Iterator[Operations]:  # noqa: ANN401
             lambda size: queue.put_many([BODY] * size),
             lambda: queue.get(timeout=0).ack(),
         )
+
+
+@contextmanager
+def client_of_idle_host(run: Run) -> Iterator[Broker]:
+    """Yield a client that is not started. Its host is another process, which runs no jobs."""
+    with remote_host(str(run.path), "socket"):
+        broker = Broker(run.path, role="client")
+        try:
+            yield broker
+        finally:
+            broker.stop()
 
 
 @contextmanager

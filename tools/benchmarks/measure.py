@@ -2,6 +2,10 @@
 
 A suite is a module with two tables. `CASES` maps a name to a function that takes a `Run` and
 returns one number, or a dict of named numbers. `RATIOS` lists pairs of names to divide.
+
+Two further tables are optional. `SYNC_DELAYS` maps a case to the milliseconds that are added to
+each of its syncs. `PEER_CASES` names the cases that do not use embedq, and are therefore not
+repeated for a baseline.
 """
 
 import threading

@@ -146,6 +146,7 @@ CASES: dict[str, Case] = {
     "open transaction": open_transaction,
     "steady load": steady_load,
 }
+PEER_CASES = {name for name in CASES if name.startswith(("pgqueuer", "procrastinate", "DBOS"))}
 RATIOS = [
     *[
         (f"{kind}, {role}", f"{library} {kind}")

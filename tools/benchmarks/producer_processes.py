@@ -1,7 +1,11 @@
 """Processes that enqueue single jobs at the same time, as the processes of a web server do.
 
 embedq's producers are clients of a host in another process. huey's producers write to its SQLite
-file directly. Both libraries sync each commit, and no worker is running.
+file directly. Both libraries sync each commit.
+
+In the cases "enqueue", no worker is running. In the cases "enqueue and run", two threads of the
+benchmark's process run the jobs and store their results. Those cases count completed jobs, because
+a library could otherwise raise its rate by starving its workers.
 """
 
 import multiprocessing
@@ -12,15 +16,19 @@ from importlib import import_module
 from multiprocessing.connection import Connection
 from time import perf_counter
 
+from benchmarks import slow_sync
 from benchmarks.commits import Operation, add
 from benchmarks.libraries import require_synced
-from benchmarks.measure import Case, Run
+from benchmarks.measure import Case, Run, wait_until
 from embedq import Broker
 
 PROCESS_COUNTS = {"1 process": 1, "4 processes": 4, "8 processes": 8}
-#: The calls of all processes together, in the warm-up and again in the timed phase.
-CALLS = 4000
-PHASES = ("warm-up", "timed")
+#: The duration of the warm-up, and again of the timed phase. The warm-up grows the WAL, and covers
+#: the imports that a client makes in the background a second after it connects.
+PHASE_S = 2.0
+WORKERS = 2
+#: How often huey's idle workers poll. Its default backs off to 10 s.
+HUEY_POLL_S = 0.02
 HUEY_APP = "benchmarks.jobs_huey_app"
 
 Producer = Callable[[Run], AbstractContextManager[Operation]]
@@ -44,70 +52,145 @@ def huey_producer(_run: Run) -> Iterator[Operation]:
     yield partial(app.add, 1, 2)
 
 
-def produce(producer: Producer, run: Run, count: int, parent: Connection) -> None:
-    """Enqueue `count` jobs each time that the parent starts a phase."""
+def produce(producer: Producer, run: Run, parent: Connection) -> None:
+    """Enqueue until each deadline that the parent sends, and respond with the number of calls.
+
+    The parent ends this process, because an early exit would take CPU time from the others.
+    """
     with producer(run) as enqueue:
-        for _ in PHASES:
-            parent.recv()
-            for _ in range(count):
+        parent.send("ready")
+        while True:
+            deadline = parent.recv()
+            calls = 0
+            while not calls or perf_counter() < deadline:
                 enqueue()
-            parent.send("finished")
-        parent.recv()  # An early exit would take CPU time from the other producers.
+                calls += 1
+            parent.send(calls)
 
 
-def run_phase(children: list[Connection]) -> float:
-    """Start a phase in all producers, and return the seconds until the last has finished."""
-    started = perf_counter()
-    try:
-        for child in children:
-            child.send("start")
-        for child in children:
-            child.recv()
-    except (EOFError, ConnectionError) as error:
-        raise RuntimeError("a producer process has failed; see its error above") from error
-    return perf_counter() - started
-
-
-def total_rate(producer: Producer, processes: int, run: Run, backlog: Callable[[], int]) -> float:
-    """Return the calls per second of all processes. `backlog` counts the stored jobs."""
-    context, count = multiprocessing.get_context("spawn"), run.count(CALLS // processes)
+@contextmanager
+def producer_pool(producer: Producer, processes: int, run: Run) -> Iterator[list[Connection]]:
+    """Start the producers, and yield a connection to each once all are ready."""
+    context = multiprocessing.get_context("spawn")
     children: list[Connection] = []
     with ExitStack() as stack:
         for _ in range(processes):
             ours, theirs = context.Pipe()
-            process = context.Process(target=produce, args=(producer, run, count, theirs))
+            process = context.Process(target=produce, args=(producer, run, theirs))
             with theirs:
                 process.start()
             children.append(stack.enter_context(ours))
             stack.callback(process.join)
             stack.callback(process.kill)
-        seconds = {phase: run_phase(children) for phase in PHASES}
-        stored, expected = backlog(), len(PHASES) * processes * count
+        try:
+            for child in children:
+                child.recv()
+            yield children
+        except (EOFError, ConnectionError) as error:
+            raise RuntimeError("a producer process has failed; see its error above") from error
+
+
+def run_phase(children: list[Connection], seconds: float) -> int:
+    """Let all producers enqueue for `seconds`, and return the number of their calls."""
+    deadline = perf_counter() + seconds  # all processes of a machine share this clock
+    for child in children:
+        child.send(deadline)
+    return sum(child.recv() for child in children)
+
+
+def enqueue_rate(
+    producer: Producer, processes: int, run: Run, backlog: Callable[[], int]
+) -> float:
+    """Return the calls per second of all processes. `backlog` counts the stored jobs."""
+    seconds = PHASE_S * run.scale
+    with producer_pool(producer, processes, run) as children:
+        warm_up_calls = run_phase(children, seconds)
+        timed_calls = run_phase(children, seconds)
+        stored = backlog()
+    expected = warm_up_calls + timed_calls
     if stored != expected:
         raise RuntimeError(
             f"the queue has {stored} jobs; expected {expected}. Check that all producers use "
             "the same database, and that no worker is running"
         )
-    return processes * count / seconds["timed"]
+    return timed_calls / seconds
 
 
-def embedq(processes: int, run: Run) -> float:
+def completion_rate(
+    producer: Producer, processes: int, run: Run, completed: Callable[[], int]
+) -> float:
+    """Return the jobs per second from the first call until the last result is stored.
+
+    `completed` counts the stored results. It is called only after the producers have stopped.
+    """
+    seconds = PHASE_S * run.scale
+    with producer_pool(producer, processes, run) as children:
+        warm_up_calls = run_phase(children, seconds)
+        wait_until(lambda: completed() >= warm_up_calls)
+        started = perf_counter()
+        timed_calls = run_phase(children, seconds)
+        wait_until(lambda: completed() >= warm_up_calls + timed_calls)
+        return timed_calls / (perf_counter() - started)
+
+
+def embedq_enqueue(processes: int, run: Run) -> float:
     """This process is the host, and enqueues nothing itself."""
     with Broker(run.path, role="host") as host:
         queue = host.queue("add")
         host.wait_until_served()
-        return total_rate(embedq_producer, processes, run, lambda: queue.stats().length)
+        return enqueue_rate(embedq_producer, processes, run, lambda: queue.stats().length)
 
 
-def huey(processes: int, run: Run) -> float:
+def embedq_enqueue_and_run(processes: int, run: Run) -> float:
+    """This process is the host, and runs the jobs."""
+    host = Broker(run.path, role="host")
+    host.job(add, name="add", concurrency=WORKERS)
+
+    def completed() -> int:
+        stats = host.queue("add").stats()
+        return stats.put - stats.length - stats.dead
+
+    with host:
+        host.wait_until_served()
+        return completion_rate(embedq_producer, processes, run, completed)
+
+
+def huey_enqueue(processes: int, run: Run) -> float:
     """This process creates the database before the producers start."""
-    app = import_module(HUEY_APP)
-    return total_rate(huey_producer, processes, run, app.huey.pending_count)
+    huey = import_module(HUEY_APP).huey
+    return enqueue_rate(huey_producer, processes, run, huey.pending_count)
 
 
-CASES: dict[str, Case] = {
-    f"{name}, {label}": partial(library, processes)
-    for label, processes in PROCESS_COUNTS.items()
-    for name, library in (("enqueue", embedq), ("huey enqueue", huey))
+def huey_enqueue_and_run(processes: int, run: Run) -> float:
+    """This process runs huey's consumer."""
+    huey = import_module(HUEY_APP).huey
+    consumer = huey.create_consumer(
+        workers=WORKERS, periodic=False, initial_delay=HUEY_POLL_S, max_delay=HUEY_POLL_S
+    )
+    consumer.start()
+    try:
+        return completion_rate(huey_producer, processes, run, huey.result_count)
+    finally:
+        consumer.stop()
+
+
+WORKLOADS = {
+    "enqueue": (embedq_enqueue, huey_enqueue),
+    "enqueue and run": (embedq_enqueue_and_run, huey_enqueue_and_run),
 }
-RATIOS = [(f"enqueue, {label}", f"huey enqueue, {label}") for label in PROCESS_COUNTS]
+DISKS = {"": 0, ", 1 ms": 1} if slow_sync.is_supported() else {"": 0}
+
+CASES: dict[str, Case] = {}
+RATIOS: list[tuple[str, str]] = []
+SYNC_DELAYS: dict[str, float] = {}
+for disk, delay_ms in DISKS.items():
+    for workload, (ours, theirs) in WORKLOADS.items():
+        for label, count in PROCESS_COUNTS.items():
+            name = f"{workload}, {label}{disk}"
+            peer = f"huey {name}"
+            CASES[name] = partial(ours, count)
+            CASES[peer] = partial(theirs, count)
+            RATIOS.append((name, peer))
+            SYNC_DELAYS[name] = delay_ms
+            SYNC_DELAYS[peer] = delay_ms
+PEER_CASES = {peer for _, peer in RATIOS}

@@ -13,7 +13,7 @@ import sqlite3
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from importlib import import_module
 from pathlib import Path
 from statistics import median
@@ -44,8 +44,15 @@ DEFAULT_SUITES = (
     "http_api",
 )
 POSTGRES_SUITES = ("postgres", "postgres_route", "postgres_workers")
-SUITES = (*DEFAULT_SUITES, "job_features", "migration", "growth", *POSTGRES_SUITES, "spark")
-BASELINE = " [baseline]"
+SUITES = (
+    *DEFAULT_SUITES,
+    "clients",
+    "job_features",
+    "migration",
+    "growth",
+    *POSTGRES_SUITES,
+    "spark",
+)
 
 Samples = dict[str, list[float]]
 
@@ -58,10 +65,12 @@ def measure(
     if inherited := os.environ.get("PYTHONPATH"):
         paths.append(inherited)
     arguments = [f"--child={case}", f"--scale={options.scale}", f"--round-number={round_number}"]
+    delays = getattr(import_module(f"benchmarks.{suite}"), "SYNC_DELAYS", {})
+    sync_delay = options.sync_delay + delays.get(case, 0)
     with TemporaryDirectory(dir=options.dir) as folder:
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
-        if options.sync_delay:
-            environment["LD_PRELOAD"] = str(slow_sync.build(Path(folder), options.sync_delay))
+        if sync_delay:
+            environment["LD_PRELOAD"] = str(slow_sync.build(Path(folder), sync_delay))
         subprocess.run(
             [sys.executable, PACKAGE, suite, *arguments],
             cwd=folder,
@@ -74,13 +83,17 @@ def measure(
     return result if isinstance(result, dict) else {case: result}
 
 
-def collect(suite: str, options: argparse.Namespace) -> Samples:
+def collect(suite: str, options: argparse.Namespace, baselines: dict[str, Path]) -> Samples:
     """Measure the selected cases of a suite once per round."""
-    checkouts = {"": PACKAGE.parents[1]}
-    if options.baseline:
-        checkouts[BASELINE] = options.baseline.resolve()
-    cases = import_module(f"benchmarks.{suite}").CASES
-    plan = [(case, tag) for case in cases if re.search(options.only, case) for tag in checkouts]
+    checkouts = {"": PACKAGE.parents[1], **baselines}
+    module = import_module(f"benchmarks.{suite}")
+    peer_cases = getattr(module, "PEER_CASES", ())
+    plan = [
+        (case, tag)
+        for case in module.CASES
+        if re.search(options.only, case)
+        for tag in ([""] if case in peer_cases else checkouts)
+    ]
     samples: Samples = defaultdict(list)
     for number in range(options.rounds):
         for case, tag in plan:
@@ -90,10 +103,18 @@ def collect(suite: str, options: argparse.Namespace) -> Samples:
     return samples
 
 
-def table(samples: Samples, ratios: Sequence[tuple[str, str]]) -> str:
-    """Format the median and range of each measurement and of each ratio that was measured."""
+def table(samples: Samples, ratios: Sequence[tuple[str, str]], tags: Iterable[str] = ()) -> str:
+    """Format the median and range of each measurement and of each ratio that was measured.
+
+    `tags` are the suffixes of the names that were measured in the baselines.
+    """
     rows = dict(samples)
-    for top, bottom in [*ratios, *((name, name + BASELINE) for name in samples)]:
+    divisions = list(ratios)
+    for tag in tags:
+        for top, bottom in ratios:
+            divisions.append((top + tag, bottom + tag if bottom + tag in samples else bottom))
+        divisions += [(name, name + tag) for name in samples]
+    for top, bottom in divisions:
         if top in samples and bottom in samples:
             pairs = zip(samples[top], samples[bottom], strict=True)
             rows[f"{top} ÷ {bottom}"] = [a / b for a, b in pairs]
@@ -114,7 +135,13 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--rounds", type=int, help="repetitions (default: 3; for postgres, 2)")
     parser.add_argument("--scale", type=float, default=1.0, help="factor for all sizes")
     parser.add_argument("--dir", type=Path, default=Path.cwd(), help="folder on the disk to test")
-    parser.add_argument("--baseline", type=Path, help="another checkout to compare with")
+    parser.add_argument(
+        "--baseline",
+        type=Path,
+        action="append",
+        default=[],
+        help="another checkout to compare with; can be repeated",
+    )
     parser.add_argument(
         "--sync-delay",
         type=float,
@@ -131,6 +158,9 @@ def main(argv: Sequence[str]) -> int:
         parser.error(f"--sync-delay must not be negative, got {options.sync_delay:g}")
     if options.sync_delay and not slow_sync.is_supported():
         parser.error("--sync-delay needs Linux and `cc`; use --dir with a slow disk instead")
+    for path in options.baseline:
+        if not (path / "embedq").is_dir():
+            parser.error(f"--baseline {path} has no folder embedq; give the root of a checkout")
     options.rounds = options.rounds or (2 if options.suites == ["postgres"] else 3)
     if options.child:
         slow_sync.calls()  # the dynamic linker only warns if it cannot preload the library
@@ -144,7 +174,9 @@ def main(argv: Sequence[str]) -> int:
         + (f"Each sync is delayed by {options.sync_delay:g} ms. " if options.sync_delay else "")
         + "Values are messages per second unless the name gives a unit."
     )
+    baselines = {f" [{path}]": path.resolve() for path in options.baseline}
     for suite in options.suites:
         ratios = import_module(f"benchmarks.{suite}").RATIOS
-        print(f"\n## {suite}\n\n{table(collect(suite, options), ratios)}", flush=True)
+        samples = collect(suite, options, baselines)
+        print(f"\n## {suite}\n\n{table(samples, ratios, baselines)}", flush=True)
     return 0
