@@ -103,12 +103,12 @@ def run_concurrently(engine: Engine, *calls) -> None:
     errors: list[EmbedqError] = []
     threads = [threading.Thread(target=run, args=(call,)) for call in calls]
     for thread, call in zip(threads, calls, strict=True):
-        queued = engine.writer._tasks.qsize()
+        queued = len(engine.writer._tasks)
         thread.start()
         pause = threading.Event()
         # A purge blocks on the writer lock before it submits a task.
         for _ in range(5 if call.__name__.startswith("purge") else 20_000):
-            if engine.writer._tasks.qsize() >= queued + 1 or not thread.is_alive():
+            if len(engine.writer._tasks) >= queued + 1 or not thread.is_alive():
                 break
             pause.wait(0.001)
     opened.set()

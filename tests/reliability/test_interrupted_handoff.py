@@ -98,7 +98,7 @@ class Harness:
         """Wait until the writer thread is idle."""
         pause = threading.Event()
         for _ in range(_POLLS):
-            if self.engine.writer._tasks.empty():
+            if not self.engine.writer._tasks:
                 break
             pause.wait(0.005)
         self.check_locks()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -166,16 +167,14 @@ def test_checkpoint_runs_after_callers_are_notified(writer: Writer, store: FakeS
 
 
 @pytest.fixture
-def long_linger(writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("embedq.storage.writer._MAX_LINGER_S", 2 * TIMEOUT_S)
-    writer._recent_batch_size, writer._commit_s = 3, 4 * TIMEOUT_S
+def long_linger(writer: Writer) -> None:
+    writer._recent_batch_size, writer._commit_s = 3, 2 * TIMEOUT_S
 
 
 @pytest.mark.usefixtures("long_linger")
 def test_writer_lingers_for_recent_callers(writer: Writer, store: FakeStore) -> None:
-    writer._batch_complete.set()  # a late signal for the previous batch
     writer.send(Step(1))
-    wait_until(lambda: writer._awaited == 2)
+    wait_until(lambda: writer._awaited == 3)
     writer.send(Step(2))
     writer.send(Step(3))
     wait_until(lambda: bool(store.commits))
@@ -183,16 +182,55 @@ def test_writer_lingers_for_recent_callers(writer: Writer, store: FakeStore) -> 
 
 
 def test_linger_ends_if_callers_do_not_return(writer: Writer, store: FakeStore) -> None:
-    writer._recent_batch_size, writer._commit_s = 3, 10.0
+    writer._recent_batch_size, writer._commit_s = 3, 0.002
     writer.send(Step(1))
     wait_until(lambda: store.commits == [[1]])
 
 
-def test_no_linger_for_fast_commits(writer: Writer) -> None:
-    writer._recent_batch_size, writer._commit_s = 9, 0.0001
-    writer._batch_complete.set()
-    writer._linger()
-    assert writer._batch_complete.wait(0)
+def test_no_linger_for_fast_commits_that_have_work(writer: Writer) -> None:
+    writer._commit_s = 0.0001
+    assert (writer.linger_s(), writer.linger_s(has_work=False)) == (0, 0.0001)
+
+
+def test_leader_commits_the_tasks_of_other_threads_before_its_own(
+    writer: Writer, store: FakeStore
+) -> None:
+    writer.lead()
+    writer.send(Step(1))
+    with ThreadPoolExecutor(1) as pool:
+        assert not pool.submit(writer.put, put(9), print).result()
+        waiting = pool.submit(writer.run, Step(2))
+        wait_until(lambda: len(writer._tasks) == 2)
+        assert writer.try_run([Step(3)])
+        waiting.result(TIMEOUT_S)
+    assert store.commits == [[1, 2, 3]]
+    assert set(store.threads) == {threading.get_ident()}
+
+
+@pytest.mark.parametrize("end", [Writer.resign, Writer.close, lambda writer: writer.run(Step(2))])
+def test_tasks_that_the_leader_leaves_are_committed(writer: Writer, store: FakeStore, end) -> None:
+    writer.lead()
+    writer.send(Step(1))
+    end(writer)
+    wait_until(lambda: store.commits and store.commits[0][0] == 1)
+
+
+def test_leader_declines_an_exclusive_task(writer: Writer, store: FakeStore) -> None:
+    writer.lead()
+    writer.send(ExclusiveStep(1))
+    assert not writer.try_run([Step(2)])
+    writer.resign()
+    wait_until(lambda: store.commits == [[1]])
+
+
+def test_leader_does_not_wait_for_a_long_commit(writer: Writer, store: FakeStore) -> None:
+    def lead() -> bool:
+        writer.lead()
+        return writer.try_run([Step(1)])
+
+    with ThreadPoolExecutor(1) as pool, writer.entry, writer.lock:
+        assert not pool.submit(lead).result(TIMEOUT_S)
+    assert store.tried == []
 
 
 def test_try_run_commits_inline_and_sets_errors(writer: Writer, store: FakeStore) -> None:

@@ -38,11 +38,11 @@ def peers(scripted):
     return host, connection
 
 
-def put(connection, body=BODY, *, inline=False):
+def put(connection, body=BODY, *, blocking=False):
     def build(n, seen):
         return protocol.Put(n, 1, 0, [body], seen)
 
-    return connection.send(build, lambda _: None, inline=inline)
+    return connection.send(build, lambda _: None, blocking=blocking)
 
 
 def received_until(host, kind):
@@ -77,12 +77,12 @@ def test_response_makes_room_only_for_what_preceded_it(peers):
     wait_until(lambda: connection.forget_blocked_put(puts[4]))
 
 
-@pytest.mark.parametrize("inline", [False, True])
-def test_message_above_the_window_passes_and_fills_it(peers, inline):
+@pytest.mark.parametrize("blocking", [False, True])
+def test_message_above_the_window_passes_and_fills_it(peers, blocking):
     host, connection = peers
-    size = WINDOW - 100 if inline else 3 * WINDOW  # a larger message is never sent inline
-    large = put(connection, bytes(size), inline=inline)
-    small = put(connection, b"x", inline=inline)
+    size = WINDOW - 100 if blocking else 3 * WINDOW  # a larger message is never sent blocking
+    large = put(connection, bytes(size), blocking=blocking)
+    small = put(connection, b"x", blocking=blocking)
     numbers, ping = received_until(host, protocol.Call)
     assert numbers == [large.n]
     refuse(host, ping)

@@ -1,8 +1,10 @@
 """Requests that settle and claim ready messages, which the host commits together."""
 
+import asyncio
 import itertools
 import select
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from embedq.broker.large_bodies import LARGE_BODY_BYTES
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.retries import CrashTask
+from embedq.clock import SystemClock
 from embedq.errors import StoreBusy, StoreFull
 from embedq.ipc import protocol
 from embedq.ipc.host import ready_claims
@@ -124,7 +127,7 @@ def delay_next_batch(writer, size, monkeypatch):
 
     def collect_all(batch):
         monkeypatch.setattr(writer, "_collect", collect)
-        wait_until(lambda: len(batch) + writer._tasks.qsize() >= size)
+        wait_until(lambda: len(writer._tasks) >= size)
         return collect(batch)
 
     monkeypatch.setattr(writer, "_collect", collect_all)
@@ -326,40 +329,91 @@ def test_resent_requests_report_their_first_settlement(host, consumer):
     assert [each.stale for each in consumer.run(requests)] == [[]] * 3
 
 
+def send_next(worker):
+    (request,) = worker.requests(wait_ms=None)
+    worker.peer.send(request)
+    return request
+
+
+def caller_of(host, worker):
+    return host.server._sessions.by_token[worker.peer.token].caller
+
+
+def run_together(workers):
+    requests = [send_next(each) for each in workers]
+    for worker, request in zip(workers, requests, strict=True):
+        worker.leases = worker.peer.response_to(request.n).leases
+
+
 @pytest.fixture
-def lingering(host, consumer, monkeypatch):
-    """A consumer whose leases are from a commit after which the host waits for an hour."""
-    ready = host.server._requests._claims
-    monkeypatch.setattr(ready, "note_commit", lambda _: None)
-    ready._linger_until = ready._loop.time() + 3600
-    put(host)
-    consumer.leases = [each.leases[0] for each in consumer.run(consumer.requests(wait_ms=None))]
-    put(host)
-    return consumer
+def workers(host, claims, monkeypatch):
+    """Three worker processes, for which the host's next commit waits for an hour."""
+    host.engine.maintenance.stop()
+    created = [Consumer(host.peer(), host.engine, host.group, threads=1) for _ in range(3)]
+    put(host, *[b"x"] * 9)
+    monkeypatch.setattr(host.engine.writer, "linger_s", lambda **_: 3600)
+    leader = host.server._requests.leader
+
+    async def expect_all():
+        leader._deadline = SystemClock.monotonic() + 3600
+        for each in created:
+            leader._expected.add(caller_of(host, each))
+            caller_of(host, each).answered_by = leader._commits
+
+    asyncio.run_coroutine_threadsafe(expect_all(), host.server._loop).result(TIMEOUT_S)
+    run_together(created)
+    yield created
+    host.server._loop.call_soon_threadsafe(leader.close)
 
 
-def test_after_a_slow_commit_the_next_waits_for_all_its_threads(host, lingering, claims):
+def test_commit_waits_for_the_workers_that_the_last_one_has_served(host, workers, claims):
     claims.clear()
-    first, *others = requests = lingering.requests()
-    lingering.peer.send(first)
-    wait_until(lambda: host.server._requests._linger_timer)
-    lingering.peer.send(*others)
-    assert received(lingering.responses(requests)) == ABC
+    first = send_next(workers[0])
+    wait_until(lambda: host.server._requests._claims.pending)
+    run_together(workers[1:])
+    assert received(workers[0].responses([first])) == [[(b"x", 1)]]
     assert claims == [[1, 1, 1]]
 
 
-def test_wait_for_other_threads_is_limited(host, consumer, monkeypatch):
-    monkeypatch.setattr(ready_claims, "_SLOW_COMMIT_S", 0)
-    put(host, *[b"x"] * 9)
-    consumer.leases = [each.leases[0] for each in consumer.run(consumer.requests(wait_ms=None))]
-    assert received(consumer.run(consumer.requests()[:1])) == [[(b"x", 1)]]
+def test_thread_of_the_host_shares_the_commit_of_the_workers(host, workers):
+    writer = host.engine.writer
+    with ThreadPoolExecutor(1) as pool:
+        stored = pool.submit(host.engine.put, host.queue, b"own")
+        wait_until(lambda: writer._tasks)
+        commits = writer.commits
+        run_together(workers)
+        stored.result(TIMEOUT_S)
+    assert writer.commits == commits + 1
 
 
-def test_bye_does_not_overtake_a_waiting_settlement(host, lingering):
-    lingering.peer.send(lingering.requests()[0])
-    lingering.peer.bye()
+def test_late_workers_are_not_expected_again(host, workers):
+    leader = host.server._requests.leader
+    host.server._loop.call_soon_threadsafe(setattr, leader, "_deadline", 0.0)
+    wait_until(lambda: not leader._deadline)
+    run_together(workers[:1])
+    assert all(caller_of(host, each).credit < 0 for each in workers)
+    wait_until(lambda: not host.engine.writer._leader)
+
+
+def test_timer_ends_the_wait_for_a_worker(host, workers, monkeypatch):
+    monkeypatch.setattr(host.engine.writer, "linger_s", lambda **_: 0.01)
+    leader = host.server._requests.leader
+
+    async def shorten():
+        leader._timer.cancel()
+        leader._timer, leader._deadline = None, SystemClock.monotonic() + 0.01
+        host.server._requests.commit_pending()
+
+    wait_until(lambda: leader._timer and leader._expected)
+    asyncio.run_coroutine_threadsafe(shorten(), host.server._loop).result(TIMEOUT_S)
+    wait_until(lambda: not host.engine.writer._leader)
+
+
+def test_bye_does_not_overtake_a_waiting_settlement(host, workers):
+    send_next(workers[0])
+    workers[0].peer.bye()
     assert host.group.acked == 4
-    wait_until(lambda: not host.group.leases)
+    wait_until(lambda: len(host.group.leases) == 5)
     assert {lease.attempt for lease in host.engine.claim(host.group, 9)} == {1}
 
 
