@@ -202,7 +202,9 @@ def _top_level_type(shape: Shape, _: Field | None) -> t.DataType:
 
 def _json_type(shape: Shape, field: Field | None = None) -> t.DataType:
     """Return the type as which `from_json` parses a value."""
-    if shape.closed or isinstance(shape.type, t.DecimalType):
+    # In a date column, from_json reads "05" as a number of days since 1970.
+    is_spark_date = isinstance(shape.type, t.DateType) and shape.decoder == "spark"
+    if shape.closed or is_spark_date or isinstance(shape.type, t.DecimalType):
         return _VARIANT
     if isinstance(shape.type, t.DoubleType) and shape.decoder == "strict pydantic":
         return _VARIANT  # it accepts NaN, but not "NaN"
@@ -231,7 +233,8 @@ def _container_type(
 def _convert(json: _Json) -> Column:  # noqa: PLR0911
     """Return a value's column. It never raises, so that a malformed body can be reported."""
     shape = json.shape
-    if isinstance(json.type, t.TimestampType):  # from_json reads milliseconds as seconds
+    if isinstance(json.type, t.TimestampType | t.TimestampNTZType):
+        # from_json reads milliseconds as seconds, and "260308" as a year.
         return f.when(scalars.in_python_range(json.value, json.type), json.value)
     if isinstance(json.type, t.StringType):
         return scalars.from_text(json.value, shape)

@@ -14,6 +14,8 @@ from pyspark.sql import Column, functions as f, types as t
 from embedq.spark.typed.shapes import Shape
 
 _DATE: Final = r"(?!0000)\d{4}-\d\d-\d\d"
+#: Text that may be cast to a date: it has a hyphen after the year, or is only a four-digit year.
+_SPARK_DATE: Final = r"\d-|\A\s*\d{4}\s*\z"
 _MINUTES: Final = r"(?:[01]\d|2[0-3]):[0-5]\d"
 _ZONE: Final = r"(?:[Zz]|[+-](?:[01]\d|2[0-3]):?[0-5]\d)"
 _TIME: Final = rf"{_MINUTES}:[0-5]\d(?:\.\d+)?"
@@ -78,6 +80,9 @@ def from_variant(value: Column, shape: Shape) -> Column:
         number = value.try_cast(type)
         accepted = ~f.schema_of_variant(value).isin("STRING", "BOOLEAN")
         return f.when(accepted | ~is_finite(number) if shape.coerces else accepted, number)
+    if isinstance(type, t.DateType) and shape.decoder == "spark":
+        text = value.try_cast("binary").cast("string")  # NULL unless the value is a JSON string
+        return f.when(text.rlike(_SPARK_DATE), text.try_cast(type))
     is_time = isinstance(type, t.DateType | t.TimestampType | t.TimestampNTZType)
     if isinstance(type, t.DecimalType) or shape.unchecked or (is_time and shape.coerces):
         return from_text(value.try_cast("string"), shape)
