@@ -11,7 +11,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from embedq.ipc import protocol
+from embedq.errors import StoreFailed
+from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.call_format import ACCEPTED, MAX_BYTES, REQUEST_HEADER, RESPONSE_HEADER
 from embedq.ipc.host.leader import Caller
 from embedq.ipc.routes import SOCKET
@@ -116,8 +117,8 @@ class CallListener:
             self._loop.remove_reader(self._listener.fileno())
             self._listener.close()
             self._listener = None
-        with suppress(OSError):
-            self._path.unlink()
+        with suppress(StoreFailed):
+            runtime_dir.remove(self._path)
 
     def _accept(self, listener: socket.socket) -> None:
         assert self._poll_set is not None  # noqa: S101
