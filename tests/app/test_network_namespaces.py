@@ -22,9 +22,7 @@ HOST_IP, WORKER_IP = "192.0.2.1", "192.0.2.2"
 ENDPOINT = f"tcp://{HOST_IP}:5555"
 HOST = f"""
 from embedq import Broker
-from embedq.ipc.host import router
 
-router._HEARTBEAT_MS = 500
 broker = Broker("shop.db", role="host", endpoint={ENDPOINT!r})
 for event in ("reachable", "client_lost"):
     broker.on(event, lambda notice: print(notice.name, flush=True))

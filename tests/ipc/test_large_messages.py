@@ -5,7 +5,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import msgspec
 import pytest
@@ -23,6 +23,7 @@ from embedq.ipc.rpc import method_specs
 from embedq.limits import MIB, Limits
 from tests.app.postgres_cluster import client_location
 from tests.ipc.tcp import free_port, make_keys
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.routes import DATABASE, every_connection, every_store_and_route
 
@@ -45,7 +46,7 @@ def slow_link(port, bytes_per_s):
 
     def forward(source, target):
         with suppress(OSError):
-            while data := source.recv(64 << 10):
+            while data := source.recv(min(64 << 10, bytes_per_s // 20)):
                 target.sendall(data)
                 time.sleep(len(data) / bytes_per_s)
         with suppress(OSError):
@@ -132,16 +133,22 @@ def test_concurrent_results_above_the_unsent_limit_keep_the_session(connect, rou
 
 
 @pytest.mark.parametrize("route", ["tcp"])
-@pytest.mark.parametrize("direction", ["receives", "sends"])
-def test_transfer_may_take_longer_than_the_heartbeat_timeout(connect, direction, monkeypatch):
-    # The send buffer is full for the whole transfer, but the client is not frozen.
+@pytest.mark.parametrize("direction", ["sends", "receives"])
+@pytest.mark.parametrize("bytes_per_s", [50_000, 8 * MIB])
+def test_transfer_may_take_longer_than_the_heartbeat_timeout(
+    connect, direction, bytes_per_s, monkeypatch
+):
+    # At the low rate, the sender's heartbeats wait behind the message in the network's buffers.
+    # At the high rate, the send buffer is full for the whole transfer, but no peer is frozen.
     monkeypatch.setattr("embedq.ipc.host.responsiveness._CHECK_CONNECTION_AFTER_S", 0)
     monkeypatch.setattr("embedq.ipc.host.responsiveness._FROZEN_CLIENT_CHECKS", 2)
-    bytes_per_s = 8 * MIB
-    size = bytes_per_s * (dealer.HEARTBEAT_MS + dealer.HEARTBEAT_TIMEOUT_MS + 1000) // 1000
+    size = bytes_per_s * (dealer.HEARTBEAT_MS + dealer.HEARTBEAT_TIMEOUT_MS + 2000) // 1000
     client = connect(Limits(), bytes_per_s)
-    assert call(client, "queues", **{direction: size}) == (size if direction == "receives" else 0)
-    assert client.handshakes == 1
+    with ThreadPoolExecutor(1) as threads, closing(client):
+        result = threads.submit(call, client, "queues", **{direction: size})
+        wait_until(lambda: result.done() or client.handshakes > 1)
+        assert client.handshakes == 1
+        assert result.result() == (size if direction == "receives" else 0)
 
 
 @every_store_and_route

@@ -30,6 +30,7 @@ TCP = pytest.param("tcp", marks=needs("TCP_INFO"))
 def without_heartbeat_timeouts(monkeypatch):
     """A heartbeat that is written just before the large message would detect the freeze."""
     monkeypatch.setattr("embedq.ipc.host.router._HEARTBEAT_MS", 0)
+    monkeypatch.setattr("embedq.ipc.host.router._REMOTE_HEARTBEAT_MS", 0)
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 600_000)
     monkeypatch.setattr(responsiveness, "_CHECK_CONNECTION_AFTER_S", 1)
 
