@@ -123,8 +123,8 @@ def shut_down(fd: int) -> None:
             connection.detach()
 
 
-def is_bound_to(fd: int, path: str, port: int | None = None) -> bool:
-    """Return whether `fd` is a socket bound to `path` or `port`, and has not been reused."""
+def is_bound_to(fd: int, port: int) -> bool:
+    """Return whether `fd` is a socket bound to `port`, and has not been reused."""
     try:
         copy = socket.socket(fileno=os.dup(fd))
     except OSError:
@@ -134,4 +134,4 @@ def is_bound_to(fd: int, path: str, port: int | None = None) -> bool:
             name = copy.getsockname()
         except OSError:
             return False
-        return bool(name == path or (isinstance(name, tuple) and name[1:2] == (port,)))
+        return isinstance(name, tuple) and name[1:2] == (port,)

@@ -61,6 +61,9 @@ class Poller(Protocol):
     def register(self, fd: int, events: int, /) -> None:
         """Add a socket."""
 
+    def unregister(self, fd: int, /) -> None:
+        """Remove a socket."""
+
     def poll(self, milliseconds: float | None = None, /) -> list[tuple[int, int]]:
         """Wait, and return the descriptor and the events of each socket that is ready."""
 

@@ -11,9 +11,11 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
+from embedq.ipc.runtime_dir import find_host
 from tests.descriptor_limit import DESCRIPTOR_PRELUDE
-from tests.polling import wait_until
-from tests.processes import kill, line_of
+from tests.ipc.peer import Peer
+from tests.platforms import needs
+from tests.processes import TIMEOUT_S, kill, line_of
 
 PROGRAM = (
     DESCRIPTOR_PRELUDE
@@ -73,6 +75,31 @@ broker.stop()
 )
 
 
+EXHAUSTED_HOST = (
+    PROGRAM
+    + """
+import logging
+from embedq.storage.disk import descriptors
+
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+broker = Broker(sys.argv[1])
+broker.wait_until_served()
+say("serving")
+sys.stdin.readline()
+if sys.argv[2] == "after the check":
+    descriptors.are_free = lambda count: True
+with descriptors._lock:  # a check would return some descriptors later
+    taken = exhaust_descriptors()
+say("full")
+sys.stdin.readline()
+for each in taken:
+    os.close(each)
+sys.stdin.readline()
+broker.stop()
+"""
+)
+
+
 @contextmanager
 def started(program: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-c", program, *arguments]
@@ -92,18 +119,39 @@ def test_host_survives_descriptor_exhaustion_and_accepts_clients_again(tmp_path:
         assert line_of(host) == "full\n"
         assert line_of(host).startswith("StoreBusy: ")
         assert line_of(host) == "2\n"
-        sockets = tmp_path / "q.db.ipc"
-        wait_until(lambda: not list(sockets.glob("*.sock")))
         host.stdin.write("go on\n")
         host.stdin.flush()
         assert line_of(host) == "2\n", "the store has stopped"
-        wait_until(lambda: list(sockets.glob("*.sock")))
         client = Broker(path, role="client")
         assert client.queue("q").put(b"3").seq == 3
         client.stop()
         host.stdin.write("end\n")
         host.stdin.flush()
         assert host.wait(60) == 0
+
+
+@pytest.mark.slow
+@needs("Unix sockets")
+@pytest.mark.parametrize("moment", ["after the check", "before the check"])
+def test_client_that_connects_to_a_host_without_descriptors_waits(
+    tmp_path: Path, moment: str
+) -> None:
+    path = tmp_path / "q.db"
+    with started(EXHAUSTED_HOST, str(path), moment) as host:
+        assert line_of(host) == "serving\n"
+        with Broker(path, role="client") as client:
+            queue = client.queue("q")
+            queue.put(b"before")
+            print(file=host.stdin, flush=True)
+            assert line_of(host) == "full\n"
+            with Peer(find_host(path).endpoint) as newcomer:
+                assert "not accepting connections" in line_of(host)
+                queue.put(b"meanwhile")
+                print(file=host.stdin, flush=True)
+                newcomer.hello()
+            assert client.backend.handshakes == 1
+        print(file=host.stdin, flush=True)
+        assert host.wait(TIMEOUT_S) == 0
 
 
 @pytest.mark.parametrize("role", ["host", "client"])

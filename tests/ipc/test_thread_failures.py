@@ -13,11 +13,11 @@ from embedq.ipc.client.database_socket import DatabaseSocket
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.host.database_router import DatabaseRouter
-from embedq.ipc.host.router import RouterSocket
 from embedq.ipc.host.session import Session
 from embedq.ipc.host.session_manager import SessionManager
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.disk import descriptors
+from tests.ipc.routers import LocalRouter
 from tests.polling import wait_until
 
 
@@ -28,7 +28,7 @@ def unrelated_threads():
 
 
 #: The classes that have the same role on the route through PostgreSQL.
-DATABASE_CLASSES = {RouterSocket: DatabaseRouter, DealerSocket: DatabaseSocket}
+DATABASE_CLASSES = {LocalRouter: DatabaseRouter, DealerSocket: DatabaseSocket}
 
 
 @pytest.fixture
@@ -64,8 +64,8 @@ def client(unstarted):
 @pytest.mark.parametrize(
     "fault",
     [
-        (RouterSocket, "receive"),
-        (RouterSocket, "receive", SystemExit),
+        (LocalRouter, "receive"),
+        (LocalRouter, "receive", SystemExit),
         (protocol, "decode_requests"),
         (Session, "next_message"),
         (SessionManager, "schedule_lease_check"),

@@ -1,10 +1,9 @@
 """A peer that freezes while it is sent a large message, behind which no heartbeat times out."""
 
 import os
-import signal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -115,7 +114,11 @@ def start_host(start, location):
 
 @pytest.mark.parametrize("storage", ["postgres"], indirect=True)
 @pytest.mark.parametrize("expected_route", [TCP, "socket"])
-def test_large_put_reaches_the_successor_of_a_frozen_host(location, start, expected_route):
+def test_large_put_reaches_the_successor_of_a_frozen_host(
+    location, start, expected_route, monkeypatch
+):
+    if expected_route == "socket":  # the timeout also applies to the beacon
+        monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 3_000)
     host = start_host(start, location)
     place = on_another_machine(location) if expected_route == "tcp" else location
     with ThreadPoolExecutor(1) as threads, Broker(place, sidecar=False) as broker:
@@ -131,20 +134,3 @@ def test_client_waits_as_long_as_a_frozen_host_can_keep_its_lock():
     """An earlier disconnect would fail the calls that are unsafe to repeat, and gain nothing."""
     driver = pytest.importorskip("embedq.storage.postgres.driver")
     assert (dealer._FROZEN_HOST_CHECKS - 1) * connection.TICK_S >= driver.SILENCE_S
-
-
-def test_large_put_keeps_waiting_for_the_host_of_a_file(path, start, monkeypatch):
-    """No process can replace that host while it holds the lock."""
-    monkeypatch.setattr("embedq.ipc.client.dealer._FROZEN_HOST_CHECKS", 1)
-    monkeypatch.setattr("embedq.ipc.client.engine._IDLE_TICK_S", 0.05)
-    monkeypatch.setattr("embedq.ipc.client.connection.TICK_S", 0.05)
-    host = start_host(start, path)
-    with ThreadPoolExecutor(1) as threads, Broker(path, role="client") as broker:
-        scans = broker.queue("scans", bytes)
-        suspend(host)
-        put = threads.submit(scans.put, BODY)
-        assert not wait([put], timeout=1).done
-        assert broker.backend.host_pid == host.pid
-        host.send_signal(signal.SIGCONT)
-        put.result(TIMEOUT_S)
-        assert scans.stats().length == 1

@@ -23,7 +23,7 @@ from embedq.ipc.database_link import (
     Link,
     Packet,
 )
-from embedq.ipc.host.router import MonitorEvent
+from embedq.ipc.host.monitor import MonitorEvent
 from embedq.ipc.protocol import ProtocolError
 from embedq.ipc.routes import DATABASE
 from embedq.platform.sockets import WRITABLE, new_poller

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import _socket
 import os
+import struct
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.types import Location
 
 assert sys.platform != "win32"  # noqa: S101
@@ -20,6 +23,11 @@ MAX_SOCKET_PATH: Final[int] = 103 if sys.platform == "darwin" else 107
 SHORT_FOLDERS: Final[tuple[str, ...]] = (
     ("/tmp", "/dev/shm") if sys.platform == "linux" else ("/tmp",)  # noqa: S108
 )
+#: The flag of `send` that prevents SIGPIPE, whose handler belongs to the application.
+NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
+
+#: Linux `struct ucred`, of which only the uid is read.
+_PEER_USER: Final = struct.Struct("4xI4x")
 
 
 def allowed_user() -> int | None:
@@ -39,6 +47,38 @@ def publish(_path: Path, _bound: Location, /) -> None:
 def locate(endpoint: str) -> Location:
     """Return the address of `ipc://SOCKET_FILE`. Raises OSError if that cannot be read."""
     return Location(endpoint)
+
+
+def listen(path: Path, /) -> socket.socket:
+    """Return a non-blocking listener on a Unix socket. An existing file is replaced."""
+    import socket  # noqa: PLC0415  # slow to import
+
+    reserve_standard_descriptors()
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        path.unlink(missing_ok=True)
+        listener.bind(str(path))
+        listener.listen(socket.SOMAXCONN)
+        listener.setblocking(False)
+    except BaseException:
+        listener.close()
+        raise
+    return listener
+
+
+def is_allowed(connection: socket.socket, /) -> bool:
+    """Return whether the peer is `allowed_user`. Outside Linux, the folder's mode ensures that."""
+    if sys.platform != "linux":
+        return True
+    credentials = connection.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _PEER_USER.size)
+    user: int = _PEER_USER.unpack(credentials)[0]
+    return user == allowed_user()
+
+
+def send_descriptor(connection: socket.socket, fd: int, /) -> None:
+    """Send a descriptor for `receive_sockets`, without the risk of SIGPIPE."""
+    rights = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", fd))
+    connection.sendmsg([b"+"], [rights], NO_SIGPIPE)
 
 
 def connect(path: Path, timeout: float) -> socket.socket:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 MAX_SOCKET_PATH: Final[int] = 32767
 SHORT_FOLDERS: Final[tuple[str, ...]] = ()
+NO_SIGPIPE: Final[int] = 0
 
 _SCHEME: Final = "ipc://"
 _HOST: Final = "127.0.0.1"
@@ -53,6 +54,18 @@ def locate(endpoint: str) -> Location:
     if found is None:
         raise OSError(errno.ECONNREFUSED, "the file does not contain an address yet", path)
     return Location(found[1], bytes.fromhex(found[2]))
+
+
+def listen(path: Path, /) -> socket.socket:
+    raise OSError(errno.EAFNOSUPPORT, "Unix sockets are not supported on Windows", str(path))
+
+
+def is_allowed(_connection: socket.socket, /) -> bool:
+    return False
+
+
+def send_descriptor(_connection: socket.socket, _fd: int, /) -> None:
+    raise OSError(errno.EAFNOSUPPORT, "Unix sockets are not supported on Windows")
 
 
 def connect(path: Path, timeout: float) -> socket.socket:

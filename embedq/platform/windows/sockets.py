@@ -46,6 +46,9 @@ class _SelectPoller:
     def register(self, fd: int, events: int, /) -> None:
         self._events[fd] = events
 
+    def unregister(self, fd: int, /) -> None:
+        del self._events[fd]
+
     def poll(self, milliseconds: float | None = None, /) -> list[tuple[int, int]]:
         readers = [fd for fd, events in self._events.items() if events & READABLE]
         writers = [fd for fd, events in self._events.items() if events & WRITABLE]

@@ -13,7 +13,7 @@ from embedq.ipc.client import request_table, window
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.request_table import PendingRequest, RequestTable
 from embedq.ipc.client.window import SendWindow
-from embedq.ipc.host.router import RouterSocket
+from tests.ipc.routers import LocalRouter
 from tests.polling import async_wait_until, wait_until
 from tests.processes import TIMEOUT_S
 from tests.routes import socket_only
@@ -245,7 +245,7 @@ def test_cancelled_puts_are_stored_only_if_they_fit_into_the_window(host, client
         await asyncio.wait(tasks)
 
     with monkeypatch.context() as stall:
-        stall.setattr(RouterSocket, "receive", lambda _: None)
+        stall.setattr(LocalRouter, "receive", lambda _: None)
         asyncio.run(cancel_puts())
     host.server._loop.call_soon_threadsafe(host.server._routers[b"l"].read)
     client.put(queue, b"z")

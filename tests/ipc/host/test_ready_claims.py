@@ -21,6 +21,7 @@ from tests.app.postgres_cluster import execute
 from tests.ipc.conftest import Host
 from tests.ipc.hosts import Hosts, presented
 from tests.ipc.peer import done
+from tests.platforms import WINDOWS
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.routes import every_store_and_route
@@ -278,14 +279,16 @@ def test_failed_check_of_the_messages_costs_no_attempt(host, consumer, monkeypat
 def test_client_that_exits_during_the_commit_costs_no_attempt(host, consumer):
     put(host)
     session = host.server._sessions.by_token[consumer.peer.token]
-    monitor = host.server._routers[SOCKET.prefix]._monitor.fileno()
+    router = host.server._routers[SOCKET.prefix]
+    fd = host.server._sessions.connections[session.route.prefix].fd_of(session.address)
 
     def has_disconnected():
         """A blocked server thread has not noticed it yet."""
         if host.route == "database":
             key = consumer.peer.socket._link.client
             return execute(host.path, f"SELECT pg_try_advisory_xact_lock_shared({key})")[0][0]
-        return not session.is_connected or select.select([monitor], [], [], 0)[0]
+        watched = [router._monitor.fileno()] if WINDOWS else [fd]
+        return not session.is_connected or select.select(watched, [], [], 0)[0]
 
     with blocked_commit(host) as started:
         consumer.peer.send(*consumer.requests())

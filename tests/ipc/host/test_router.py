@@ -18,9 +18,10 @@ from embedq.ipc.host.router import (
     DOMAIN,
     INTERNAL_ERROR,
     REFUSED,
+    REMOTE,
     RouterSocket,
     ZapAuthenticator,
-    local_router,
+    _create_socket,
 )
 from embedq.platform.sockets import READABLE, SELECTOR_LOOP, new_poller
 from tests.ipc.peer import connect
@@ -31,10 +32,11 @@ LARGE = bytes(1 << 20)
 
 
 @contextmanager
-def opened(endpoint: str, read: Any) -> Iterator[RouterSocket]:
+def opened(read: Any) -> Iterator[RouterSocket]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    router = local_router(context, 64 << 20)
-    router.open(endpoint, read, lambda router: list(router.monitor_events()))
+    socket = _create_socket(context, 64 << 20)
+    router = RouterSocket(REMOTE, socket, socket.get_monitor_socket())
+    router.open("tcp://127.0.0.1:0", read, lambda router: list(router.monitor_events()))
     try:
         yield router
     finally:
@@ -68,9 +70,7 @@ def is_signalled(router: RouterSocket) -> bool:
     return bool(poll.poll(20_000))
 
 
-def test_failed_send_does_not_lose_the_read_wakeup(tmp_path: Path) -> None:
-    endpoint = f"ipc://{tmp_path / 's'}"
-
+def test_failed_send_does_not_lose_the_read_wakeup() -> None:
     async def main() -> None:
         received: asyncio.Queue[tuple[bytes, bytes]] = asyncio.Queue()
 
@@ -79,7 +79,11 @@ def test_failed_send_does_not_lose_the_read_wakeup(tmp_path: Path) -> None:
                 address, (body,) = found
                 received.put_nowait((address, body.bytes))
 
-        with opened(endpoint, read) as router, dealer(endpoint) as slow, dealer(endpoint) as other:
+        with (
+            opened(read) as router,
+            dealer(router.endpoint) as slow,
+            dealer(router.endpoint) as other,
+        ):
             slow.send(b"slow")
             address, _ = await asyncio.wait_for(received.get(), 20)
             other.send(b"first")

@@ -20,11 +20,13 @@ from embedq.errors import StoreBusy, StoreFailed
 from embedq.events import Notice
 from embedq.ipc import keys, protocol
 from embedq.ipc.client.dealer import DealerSocket
-from embedq.ipc.host.router import MonitorEvent, RouterSocket, TcpConfig
+from embedq.ipc.host.monitor import MonitorEvent
+from embedq.ipc.host.router import LOCAL, RouterSocket, TcpConfig
 from embedq.ipc.host.session_manager import SessionManager
 from embedq.version import __version__
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done
+from tests.ipc.routers import LocalRouter
 from tests.ipc.tcp import free_port, make_keys
 from tests.platforms import needs
 from tests.polling import wait_until
@@ -262,7 +264,7 @@ import os, sys
 from pathlib import Path
 from embedq.broker.host import open_engine
 from embedq.ipc import keys
-from embedq.ipc.host.router import MonitorEvent, RouterSocket, TcpConfig
+from embedq.ipc.host.router import TcpConfig
 from embedq.ipc.host.server import Server
 path, endpoint, folder = sys.argv[1:]
 engine = open_engine(path)
@@ -355,7 +357,8 @@ def test_late_disconnect_event_does_not_affect_a_client_of_the_other_socket(
     has_session: bool,
 ) -> None:
     host, reused_fd = unstarted_tcp, 100_000
-    monitor_events, on_hello = RouterSocket.monitor_events, SessionManager.on_hello
+    on_hello = SessionManager.on_hello
+    monitor_events = {each: each.monitor_events for each in (RouterSocket, LocalRouter)}
     delayed: dict[RouterSocket, MonitorEvent] = {}
     accepted: list[RouterSocket] = []
     released, delivered = threading.Event(), threading.Event()
@@ -365,14 +368,17 @@ def test_late_disconnect_event_does_not_affect_a_client_of_the_other_socket(
         if released.is_set() and router in delayed:
             yield delayed.pop(router)
             delivered.set()
-        for event in monitor_events(router):
+        for event in monitor_events[LocalRouter if router.prefix == LOCAL else RouterSocket](
+            router
+        ):
             if event.kind == "accepted":
                 accepted.append(router)
                 yield event._replace(fd=reused_fd)
             elif event.kind == "closed" and not released.is_set():
                 delayed[router] = event._replace(fd=reused_fd)
 
-    monkeypatch.setattr(RouterSocket, "monitor_events", events)
+    for each in monitor_events:
+        monkeypatch.setattr(each, "monitor_events", events)
     monkeypatch.setattr(
         SessionManager, "on_hello", lambda self, to, _, *more: on_hello(self, to, reused_fd, *more)
     )
