@@ -16,7 +16,7 @@ from typing import Final
 import zmq
 
 from embedq.clock import SystemClock
-from embedq.ipc import zmtp
+from embedq.ipc import runtime_dir, zmtp
 from embedq.platform.endpoint import NO_SIGPIPE, bind_address, connect, listen, send_descriptor
 from embedq.platform.sockets import readable_bytes, receive_sockets
 
@@ -33,7 +33,7 @@ _BUFFER_BYTES: Final = 1 << 16
 class Beacon:
     """The host's side. The socket file `path` exists only during the constructor.
 
-    Raises OSError or ZMQError.
+    Raises OSError, StoreFailed or ZMQError.
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], path: Path) -> None:
@@ -49,7 +49,7 @@ class Beacon:
                     self._sender.connect(bind_address(path))
                     self._receiver = on_error.enter_context(listener.accept()[0])
                 finally:
-                    path.unlink(missing_ok=True)
+                    runtime_dir.remove(path)
             self._receiver.setblocking(False)
             self._receiver.send(zmtp.HANDSHAKE, NO_SIGPIPE)
             on_error.pop_all()

@@ -1,8 +1,10 @@
 """A client on a Unix socket leaves a frozen host, but not one that only holds its GIL."""
 
+import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -71,6 +73,17 @@ def test_client_leaves_a_frozen_host(process, client, is_full):
     if is_full:
         fill_send_buffer(client)
     wait_until(lambda: not stays_connected(client))
+
+
+def test_request_completes_after_a_suspended_host_resumes(process, path):
+    with ThreadPoolExecutor(1) as threads, Broker(path, role="client") as broker:
+        orders = broker.queue("orders")
+        orders.put(b"before")
+        suspend(process)
+        put = threads.submit(orders.put, b"meanwhile")
+        wait_until(lambda: broker.backend._connection.welcome is None)
+        process.send_signal(signal.SIGCONT)
+        assert put.result(TIMEOUT_S).seq == 2
 
 
 def test_client_stays_with_a_host_that_holds_its_gil(process, client, monkeypatch):

@@ -80,7 +80,7 @@ class UnixRouter:
         self._cannot_accept = False
 
     def open(self, endpoint: str, read: _OnReadable, read_monitor: _OnReadable) -> None:
-        """Listen and register the read callbacks. Raises OSError or ZMQError."""
+        """Listen and register the read callbacks. Raises the errors of `Beacon`."""
         self._read = read
         self._read_monitor = read_monitor
         on_fork(self)
@@ -144,7 +144,7 @@ class UnixRouter:
             self._disconnect(connection)
             return False
         if not connection.has_input:
-            if data == beacon.REQUEST and self._beacon is not None:
+            if bytes(data) == beacon.REQUEST and self._beacon is not None:
                 self._beacon.share(connection.socket)
                 self._disconnect(connection)
                 return False

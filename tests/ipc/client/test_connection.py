@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import os
 import select
-import signal
 import subprocess
 import sys
 import threading
@@ -28,7 +26,6 @@ from tests.attribute_race import with_attribute_race
 from tests.ipc.scripted import TIMEOUT_S, ScriptedHost, ScriptedHosts, hello
 from tests.platforms import needs
 from tests.polling import wait_until
-from tests.processes import line_of, suspend
 
 
 def put(connection: Connection, body: bytes = b"x", *, repeat: bool = True) -> PendingRequest:
@@ -362,56 +359,6 @@ def test_forked_child_cannot_use_the_connection(tmp_path: Path) -> None:
         cwd=Path(__file__).parents[3],
     )
     assert done.stdout.split() == ["7"]
-
-
-STOPPED = """
-import sys
-from pathlib import Path
-from embedq.ipc import protocol
-from embedq.ipc.client.dealer import DealerSocket
-from tests.ipc.scripted import ScriptedHost
-host = ScriptedHost(Path(sys.argv[1]), 1)
-print("bound", flush=True)
-while True:
-    host.welcome()
-    n = host.get(protocol.Put, 60).n
-    host.send(protocol.PutResult(n, 1))
-"""
-
-
-@pytest.mark.reliability
-@pytest.mark.slow
-@needs("SIGSTOP")
-def test_request_completes_after_a_suspended_host_resumes(tmp_path, monkeypatch):
-    monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_MS", 100)
-    monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 1_000)
-    process = subprocess.Popen(
-        [sys.executable, "-c", STOPPED, str(tmp_path)],
-        start_new_session=True,
-        stdout=subprocess.PIPE,
-        text=True,
-        cwd=Path(__file__).parents[3],
-    )
-    assert process.stdout is not None
-    from embedq.ipc.runtime_dir import HostInfo
-
-    connection = Connection(
-        lambda: HostInfo(1, 1, f"ipc://{tmp_path}/1"), hello, host_timeout=None
-    )
-    try:
-        assert line_of(process) == "bound\n"
-        connection.start(TIMEOUT_S)
-        suspend(process)
-        pending = put(connection)
-        wait_until(lambda: connection.welcome is None)
-        os.kill(process.pid, signal.SIGCONT)
-        wait_until(lambda: completed(pending))
-        assert pending.error is None
-    finally:
-        connection.close()
-        process.kill()
-        process.wait()
-        process.stdout.close()
 
 
 def add_put(table: RequestTable, body: bytes = b"x", *, repeat: bool = True) -> PendingRequest:
