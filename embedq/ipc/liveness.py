@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
 from embedq.platform.sockets import is_send_buffer_full, seconds_since_receive
+from embedq.platform.types import TcpTraffic
 
 _Owner = TypeVar("_Owner", bound=Hashable)
 
@@ -16,6 +17,8 @@ _Owner = TypeVar("_Owner", bound=Hashable)
 _GENERATED_ADDRESS_BYTES: Final = 6
 #: A running peer sends or answers a heartbeat every second, so it is silent for less than this.
 _SILENCE_S: Final = 1.5
+#: More than the heartbeats of one second.
+_TRANSFER_BYTES: Final = 1 << 10
 
 
 class ConnectionTable(Generic[_Owner]):
@@ -111,6 +114,16 @@ def is_blocked(fd: int, *, is_remote: bool) -> bool:
         return True
     silent_s = seconds_since_receive(fd)
     return silent_s is not None and silent_s > _SILENCE_S
+
+
+def is_transferring(before: TcpTraffic, now: TcpTraffic) -> bool:
+    """Return whether data other than heartbeats has moved between two checks a second apart.
+
+    Output counts only while more of it waits, because a peer that holds its GIL keeps reading.
+    """
+    if now.received - before.received >= _TRANSFER_BYTES:
+        return True
+    return now.unsent > 0 and now.acknowledged - before.acknowledged >= _TRANSFER_BYTES
 
 
 def shut_down(fd: int) -> None:

@@ -55,6 +55,14 @@ class Location(NamedTuple):
     key: bytes | None = None
 
 
+class TcpTraffic(NamedTuple):
+    """The bytes that a TCP connection has carried, and those that wait for the network."""
+
+    acknowledged: int
+    received: int
+    unsent: int
+
+
 class Poller(Protocol):
     """The interface of `select.poll`."""
 

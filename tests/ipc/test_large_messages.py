@@ -10,19 +10,21 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import msgspec
 import pytest
 
-from embedq import Broker
+from embedq import Broker, RetryPolicy
 from embedq.broker.host import open_engine
 from embedq.errors import LimitExceeded
 from embedq.ipc import keys, protocol
 from embedq.ipc.client import dealer
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.database_link import _DATA_BYTES
+from embedq.ipc.host import responsiveness
 from embedq.ipc.host.router import TcpConfig
 from embedq.ipc.host.server import Server
 from embedq.ipc.rpc import method_specs
 from embedq.limits import MIB, Limits
 from tests.app.postgres_cluster import client_location
 from tests.ipc.tcp import free_port, make_keys
+from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.routes import DATABASE, every_connection, every_store_and_route
@@ -56,7 +58,9 @@ def slow_link(port, bytes_per_s):
         with suppress(OSError):
             while True:
                 near = stack.enter_context(listener.accept()[0])
-                far = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                far = stack.enter_context(socket.socket())
+                far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, bytes_per_s // 2)
+                far.connect(("127.0.0.1", port))
                 for pair in ((near, far), (far, near)):
                     threading.Thread(target=forward, args=pair, daemon=True).start()
 
@@ -149,6 +153,25 @@ def test_transfer_may_take_longer_than_the_heartbeat_timeout(
         wait_until(lambda: result.done() or client.handshakes > 1)
         assert client.handshakes == 1
         assert result.result() == (size if direction == "receives" else 0)
+
+
+@needs("TCP_INFO")
+@pytest.mark.parametrize("large", ["argument", "result"])
+def test_slow_transfer_does_not_count_as_a_blocked_handler(tmp_path, large):
+    bytes_per_s, timeout_s = 50_000, 1
+    text = "x" * bytes_per_s * (timeout_s + responsiveness._TIMEOUT_MARGIN_S + 4)
+    argument, result = (text, "") if large == "argument" else ("", text)
+    port, folder = free_port(), make_keys(tmp_path / "keys", "client")
+    with (
+        Broker(tmp_path / "q.db", endpoint=f"tcp://127.0.0.1:{port}", keys=folder) as host,
+        slow_link(port, bytes_per_s) as near,
+    ):
+        worker = Broker(f"tcp://127.0.0.1:{near}", keys=folder / "client.secret")
+        options = {"name": "render", "timeout": timeout_s, "retry": RetryPolicy(max_attempts=1)}
+        worker.job(lambda _: result, **options)
+        with worker:
+            call = host.job(lambda _: result, **options).enqueue(argument)
+            assert len(call.result(TIMEOUT_S)) == len(result)
 
 
 @every_store_and_route

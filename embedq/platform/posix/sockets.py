@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from embedq.platform.types import Poller, PollSet
+from embedq.platform.types import Poller, PollSet, TcpTraffic
 
 assert sys.platform != "win32"  # noqa: S101
 
@@ -33,6 +33,8 @@ REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
 _CREDENTIALS: Final = struct.Struct("3i")
 #: Linux `struct tcp_info`, up to `tcpi_last_data_recv` in milliseconds.
 _TCP_INFO: Final = struct.Struct("52xI")
+#: Its fields `tcpi_bytes_acked`, `tcpi_bytes_received` and `tcpi_notsent_bytes`.
+_TCP_TRAFFIC: Final = struct.Struct("120xQQ8xI")
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 _MAX_SOCKETS: Final = 64
 #: Linux `struct ifreq` with a `sockaddr_in`: the name of an interface, and its IPv4 address.
@@ -189,15 +191,25 @@ def is_send_buffer_full(fd: int) -> bool:
 
 def seconds_since_receive(fd: int) -> float | None:
     """Return how long ago a TCP socket last received data, or None if that is unavailable."""
+    fields = _tcp_info(fd, _TCP_INFO)
+    return None if fields is None else fields[0] / 1000
+
+
+def tcp_traffic(fd: int, /) -> TcpTraffic | None:
+    """Return the counters of a TCP socket, or None if they are unavailable."""
+    fields = _tcp_info(fd, _TCP_TRAFFIC)
+    return None if fields is None else TcpTraffic(*fields)
+
+
+def _tcp_info(fd: int, layout: struct.Struct) -> tuple[int, ...] | None:
     if sys.platform != "linux":
         return None
     try:
         with socket.socket(fileno=os.dup(fd)) as copy:
-            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, layout.size)
     except OSError:
         return None
-    milliseconds: int = _TCP_INFO.unpack(info)[0]
-    return milliseconds / 1000
+    return layout.unpack(info) if len(info) == layout.size else None
 
 
 def peer_pid(fd: int) -> int | None:

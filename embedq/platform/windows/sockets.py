@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from embedq.platform.types import Poller, PollSet
+from embedq.platform.types import Poller, PollSet, TcpTraffic
 
 assert sys.platform == "win32"  # noqa: S101
 
@@ -142,6 +142,10 @@ def is_send_buffer_full(fd: int) -> bool:
 
 
 def seconds_since_receive(_fd: int, /) -> float | None:
+    return None
+
+
+def tcp_traffic(_fd: int, /) -> TcpTraffic | None:
     return None
 
 
