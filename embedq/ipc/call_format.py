@@ -1,7 +1,7 @@
 """The packets of a call socket, which carries a blocking call without ZeroMQ's threads.
 
-The client's first packet is the routing ID of its ZeroMQ connection, to which the host responds
-with `ACCEPTED`. Each further packet is a header, followed by a message of the IPC protocol.
+The client's first packet is `Welcome.address`, to which the host responds with `ACCEPTED`. Each
+further packet is a header, followed by a message of the IPC protocol.
 """
 
 from __future__ import annotations

@@ -55,11 +55,22 @@ class Location(NamedTuple):
     key: bytes | None = None
 
 
+class TcpTraffic(NamedTuple):
+    """The bytes that a TCP connection has carried, and those that wait for the network."""
+
+    acknowledged: int
+    received: int
+    unsent: int
+
+
 class Poller(Protocol):
     """The interface of `select.poll`."""
 
     def register(self, fd: int, events: int, /) -> None:
         """Add a socket."""
+
+    def unregister(self, fd: int, /) -> None:
+        """Remove a socket."""
 
     def poll(self, milliseconds: float | None = None, /) -> list[tuple[int, int]]:
         """Wait, and return the descriptor and the events of each socket that is ready."""

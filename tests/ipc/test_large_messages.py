@@ -5,24 +5,27 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import msgspec
 import pytest
 
-from embedq import Broker
+from embedq import Broker, RetryPolicy
 from embedq.broker.host import open_engine
 from embedq.errors import LimitExceeded
 from embedq.ipc import keys, protocol
 from embedq.ipc.client import dealer
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.database_link import _DATA_BYTES
+from embedq.ipc.host import responsiveness
 from embedq.ipc.host.router import TcpConfig
 from embedq.ipc.host.server import Server
 from embedq.ipc.rpc import method_specs
 from embedq.limits import MIB, Limits
 from tests.app.postgres_cluster import client_location
 from tests.ipc.tcp import free_port, make_keys
+from tests.platforms import needs
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.routes import DATABASE, every_connection, every_store_and_route
 
@@ -45,7 +48,7 @@ def slow_link(port, bytes_per_s):
 
     def forward(source, target):
         with suppress(OSError):
-            while data := source.recv(64 << 10):
+            while data := source.recv(min(64 << 10, bytes_per_s // 20)):
                 target.sendall(data)
                 time.sleep(len(data) / bytes_per_s)
         with suppress(OSError):
@@ -55,7 +58,9 @@ def slow_link(port, bytes_per_s):
         with suppress(OSError):
             while True:
                 near = stack.enter_context(listener.accept()[0])
-                far = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+                far = stack.enter_context(socket.socket())
+                far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, bytes_per_s // 2)
+                far.connect(("127.0.0.1", port))
                 for pair in ((near, far), (far, near)):
                     threading.Thread(target=forward, args=pair, daemon=True).start()
 
@@ -132,16 +137,41 @@ def test_concurrent_results_above_the_unsent_limit_keep_the_session(connect, rou
 
 
 @pytest.mark.parametrize("route", ["tcp"])
-@pytest.mark.parametrize("direction", ["receives", "sends"])
-def test_transfer_may_take_longer_than_the_heartbeat_timeout(connect, direction, monkeypatch):
-    # The send buffer is full for the whole transfer, but the client is not frozen.
+@pytest.mark.parametrize("direction", ["sends", "receives"])
+@pytest.mark.parametrize("bytes_per_s", [50_000, 8 * MIB])
+def test_transfer_may_take_longer_than_the_heartbeat_timeout(
+    connect, direction, bytes_per_s, monkeypatch
+):
+    # At the low rate, the sender's heartbeats wait behind the message in the network's buffers.
+    # At the high rate, the send buffer is full for the whole transfer, but no peer is frozen.
     monkeypatch.setattr("embedq.ipc.host.responsiveness._CHECK_CONNECTION_AFTER_S", 0)
     monkeypatch.setattr("embedq.ipc.host.responsiveness._FROZEN_CLIENT_CHECKS", 2)
-    bytes_per_s = 8 * MIB
-    size = bytes_per_s * (dealer.HEARTBEAT_MS + dealer.HEARTBEAT_TIMEOUT_MS + 1000) // 1000
+    size = bytes_per_s * (dealer.HEARTBEAT_MS + dealer.HEARTBEAT_TIMEOUT_MS + 2000) // 1000
     client = connect(Limits(), bytes_per_s)
-    assert call(client, "queues", **{direction: size}) == (size if direction == "receives" else 0)
-    assert client.handshakes == 1
+    with ThreadPoolExecutor(1) as threads, closing(client):
+        result = threads.submit(call, client, "queues", **{direction: size})
+        wait_until(lambda: result.done() or client.handshakes > 1)
+        assert client.handshakes == 1
+        assert result.result() == (size if direction == "receives" else 0)
+
+
+@needs("TCP_INFO")
+@pytest.mark.parametrize("large", ["argument", "result"])
+def test_slow_transfer_does_not_count_as_a_blocked_handler(tmp_path, large):
+    bytes_per_s, timeout_s = 50_000, 1
+    text = "x" * bytes_per_s * (timeout_s + responsiveness._TIMEOUT_MARGIN_S + 4)
+    argument, result = (text, "") if large == "argument" else ("", text)
+    port, folder = free_port(), make_keys(tmp_path / "keys", "client")
+    with (
+        Broker(tmp_path / "q.db", endpoint=f"tcp://127.0.0.1:{port}", keys=folder) as host,
+        slow_link(port, bytes_per_s) as near,
+    ):
+        worker = Broker(f"tcp://127.0.0.1:{near}", keys=folder / "client.secret")
+        options = {"name": "render", "timeout": timeout_s, "retry": RetryPolicy(max_attempts=1)}
+        worker.job(lambda _: result, **options)
+        with worker:
+            call = host.job(lambda _: result, **options).enqueue(argument)
+            assert len(call.result(TIMEOUT_S)) == len(result)
 
 
 @every_store_and_route

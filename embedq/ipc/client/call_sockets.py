@@ -15,7 +15,8 @@ from typing import Final
 from embedq.clock import SystemClock
 from embedq.ipc import protocol
 from embedq.ipc.call_format import ACCEPTED, MAX_BYTES, REQUEST_HEADER, RESPONSE_HEADER
-from embedq.platform.sockets import READABLE, SEND_WITHOUT_SIGNAL, new_packet_socket, new_poller
+from embedq.platform.endpoint import NO_SIGPIPE
+from embedq.platform.sockets import READABLE, new_packet_socket, new_poller
 
 #: The most sockets of one client. Further concurrent calls go through ZeroMQ.
 _MAX_SOCKETS: Final = 8
@@ -30,7 +31,7 @@ class CallSocket:
 
     __slots__ = ("_buffer", "_is_sent", "_poller", "_request", "n", "socket")
 
-    def __init__(self, path: Path, identity: bytes) -> None:
+    def __init__(self, path: Path, address: bytes) -> None:
         """Connect without blocking. Raises OSError."""
         #: The number of the latest request.
         self.n = 0
@@ -41,7 +42,7 @@ class CallSocket:
         self.socket = new_packet_socket()
         try:
             self.socket.connect(str(path))
-            self.socket.send(identity, SEND_WITHOUT_SIGNAL)
+            self.socket.send(address, NO_SIGPIPE)
         except BaseException:
             self.socket.close()
             raise
@@ -66,7 +67,7 @@ class CallSocket:
     def exchange(self) -> bool:
         """Send the request, and return whether the host has responded in time."""
         try:
-            self.socket.send(self._request, SEND_WITHOUT_SIGNAL)
+            self.socket.send(self._request, NO_SIGPIPE)
             self._is_sent = True
             return bool(self._poller.poll(_WAIT_MS) and self.socket.recv_into(self._buffer))
         except (BlockingIOError, ConnectionError):
@@ -86,7 +87,7 @@ class CallSocket:
             self.socket.shutdown(socket.SHUT_RD)  # from now on, the host responds through ZeroMQ
             if not self._is_sent:  # or it was, and the host ignores this copy
                 with suppress(OSError):
-                    self.socket.send(self._request, SEND_WITHOUT_SIGNAL)
+                    self.socket.send(self._request, NO_SIGPIPE)
             self.socket.recv_into(self._buffer)
         return self.response()
 
@@ -98,9 +99,9 @@ class CallSockets:
     and back under the connection's lock, or add it to `left`, without any function call.
     """
 
-    def __init__(self, path: Path | None = None, identity: bytes = b"") -> None:
+    def __init__(self, path: Path | None = None, address: bytes = b"") -> None:
         self._path = path
-        self._identity = identity
+        self._address = address
         self._open: set[CallSocket] = set()
         self._opening: CallSocket | None = None
         self._is_wanted = False
@@ -140,7 +141,7 @@ class CallSockets:
             elif self._is_wanted and self._path is not None:
                 self._is_wanted = False
                 if len(self._open) < _MAX_SOCKETS and SystemClock.monotonic() >= self._retry_at:
-                    self._opening = CallSocket(self._path, self._identity)
+                    self._opening = CallSocket(self._path, self._address)
                     self._open.add(self._opening)
         except OSError:
             self._retry_at = SystemClock.monotonic() + _RETRY_S

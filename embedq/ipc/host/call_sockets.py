@@ -15,16 +15,10 @@ from embedq.errors import StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.call_format import ACCEPTED, MAX_BYTES, REQUEST_HEADER, RESPONSE_HEADER
 from embedq.ipc.host.leader import Caller
-from embedq.ipc.routes import SOCKET
-from embedq.platform.endpoint import allowed_user
+from embedq.platform.endpoint import NO_SIGPIPE, is_allowed
 from embedq.platform.open_files import open_file_limits
-from embedq.platform.sockets import (
-    READABLE,
-    SEND_WITHOUT_SIGNAL,
-    new_packet_socket,
-    new_poll_set,
-    peer_uid,
-)
+from embedq.platform.sockets import READABLE, new_packet_socket, new_poll_set
+from embedq.support.fork import on_fork
 
 if TYPE_CHECKING:
     from embedq.ipc.host.session import Session
@@ -60,7 +54,7 @@ class CallSocket(Caller):
             if len(data) > MAX_BYTES:
                 data = b""
         try:
-            self.socket.send(RESPONSE_HEADER.pack(self.n, len(data)) + data, SEND_WITHOUT_SIGNAL)
+            self.socket.send(RESPONSE_HEADER.pack(self.n, len(data)) + data, NO_SIGPIPE)
         except OSError:  # the caller has stopped waiting
             return False
         return bool(data)
@@ -94,6 +88,7 @@ class CallListener:
         self._poll_set = new_poll_set()
         if self._poll_set is not None:
             self._loop.add_reader(self._poll_set.fileno(), on_readable)
+        on_fork(self)
 
     def __len__(self) -> int:
         return len(self._sockets)
@@ -134,7 +129,7 @@ class CallListener:
             len(self) < limit * _DESCRIPTOR_SHARE and fd < limit - _RESERVED_DESCRIPTORS
         )
         with suppress(OSError):
-            if is_affordable and peer_uid(connection) == allowed_user():
+            if is_affordable and is_allowed(connection):
                 connection.setblocking(False)
                 self._poll_set.register(fd, READABLE)
                 self._sockets[fd] = CallSocket(connection)
@@ -160,10 +155,10 @@ class CallListener:
         """Read a packet, and return whether the socket belongs to a current connection."""
         packet = each.socket.recv(_MAX_PACKET_BYTES)
         if not each.address:
-            each.address = SOCKET.prefix + packet
+            each.address = packet
             if each.address not in self._sessions:
                 return False
-            each.socket.send(ACCEPTED, SEND_WITHOUT_SIGNAL)
+            each.socket.send(ACCEPTED, NO_SIGPIPE)
             return True
         if not packet:
             return False
@@ -203,10 +198,13 @@ class CallListener:
         if self._poll_set is not None:
             self._stop_listening()
             self._loop.remove_reader(self._poll_set.fileno())
-            self.close_descriptors()
+            self._close_descriptors()
 
-    def close_descriptors(self) -> None:
-        """Close the descriptors. In a forked child, this does not affect the parent."""
+    def forked_in_child(self) -> None:
+        """Close the inherited descriptors, so that clients notice when the parent exits."""
+        self._close_descriptors()
+
+    def _close_descriptors(self) -> None:
         while self._sockets:
             self._sockets.popitem()[1].socket.close()
         for each in (self._listener, self._poll_set):

@@ -236,6 +236,7 @@ class SessionManager:
             max_bytes=protocol.request_limit(engine.limits.batch_bytes),
             epoch_id=engine.store.epoch_starts[-1].id,
             replaced_after=self._replaced_after(hello.known),
+            address=session.address or b"",
         )
 
     def _stop_timer(self, session: Session) -> None:

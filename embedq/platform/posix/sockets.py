@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from embedq.platform.types import Poller, PollSet
+from embedq.platform.types import Poller, PollSet, TcpTraffic
 
 assert sys.platform != "win32"  # noqa: S101
 
@@ -26,15 +26,15 @@ SELECTOR_LOOP: Final[Callable[[], asyncio.AbstractEventLoop] | None] = None
 #: The number of sockets that such a loop can wait for.
 MAX_LOOP_SOCKETS: Final[int] = sys.maxsize
 HAS_UNIX_SOCKETS: Final[bool] = True
-#: The flag with which a packet socket reports a closed peer by an error instead of SIGPIPE.
-SEND_WITHOUT_SIGNAL: Final[int] = int(getattr(socket, "MSG_NOSIGNAL", 0))
 #: Whether `unacknowledged_bytes` can read the send queue of a TCP socket.
 REPORTS_TCP_ACKS: Final[bool] = sys.platform in {"linux", "darwin"}
 
 #: Linux `struct ucred`: pid, uid, gid.
-_CREDENTIALS: Final = struct.Struct("iII")
+_CREDENTIALS: Final = struct.Struct("3i")
 #: Linux `struct tcp_info`, up to `tcpi_last_data_recv` in milliseconds.
 _TCP_INFO: Final = struct.Struct("52xI")
+#: Its fields `tcpi_bytes_acked`, `tcpi_bytes_received` and `tcpi_notsent_bytes`.
+_TCP_TRAFFIC: Final = struct.Struct("120xQQ8xI")
 _MAX_MESSAGE_BYTES: Final = 1 << 16
 _MAX_SOCKETS: Final = 64
 #: Linux `struct ifreq` with a `sockaddr_in`: the name of an interface, and its IPv4 address.
@@ -203,15 +203,25 @@ def is_send_buffer_full(fd: int) -> bool:
 
 def seconds_since_receive(fd: int) -> float | None:
     """Return how long ago a TCP socket last received data, or None if that is unavailable."""
+    fields = _tcp_info(fd, _TCP_INFO)
+    return None if fields is None else fields[0] / 1000
+
+
+def tcp_traffic(fd: int, /) -> TcpTraffic | None:
+    """Return the counters of a TCP socket, or None if they are unavailable."""
+    fields = _tcp_info(fd, _TCP_TRAFFIC)
+    return None if fields is None else TcpTraffic(*fields)
+
+
+def _tcp_info(fd: int, layout: struct.Struct) -> tuple[int, ...] | None:
     if sys.platform != "linux":
         return None
     try:
         with socket.socket(fileno=os.dup(fd)) as copy:
-            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, layout.size)
     except OSError:
         return None
-    milliseconds: int = _TCP_INFO.unpack(info)[0]
-    return milliseconds / 1000
+    return layout.unpack(info) if len(info) == layout.size else None
 
 
 def peer_pid(fd: int) -> int | None:
@@ -228,15 +238,6 @@ def peer_pid(fd: int) -> int | None:
         return None
     pid: int = _CREDENTIALS.unpack(credentials)[0]
     return pid if pid > 0 else None
-
-
-def peer_uid(sock: socket.socket, /) -> int | None:
-    """Return the user of a Unix socket's peer, or None if the platform does not report it."""
-    if sys.platform != "linux":
-        return None
-    credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    uid: int = _CREDENTIALS.unpack(credentials)[1]
-    return uid
 
 
 def send_sockets(channel: socket.socket, sockets: Sequence[socket.socket], _pid: int, /) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from embedq.platform.types import Poller, PollSet
+from embedq.platform.types import Poller, PollSet, TcpTraffic
 
 assert sys.platform == "win32"  # noqa: S101
 
@@ -25,7 +25,6 @@ WRITABLE: Final[int] = 4
 #: The FD_SETSIZE of Python's `select`, which raises ValueError for more sockets.
 MAX_LOOP_SOCKETS: Final[int] = 512
 HAS_UNIX_SOCKETS: Final[bool] = False
-SEND_WITHOUT_SIGNAL: Final[int] = 0
 REPORTS_TCP_ACKS: Final[bool] = False
 
 _MAX_MESSAGE_BYTES: Final = 1 << 16
@@ -46,6 +45,9 @@ class _SelectPoller:
 
     def register(self, fd: int, events: int, /) -> None:
         self._events[fd] = events
+
+    def unregister(self, fd: int, /) -> None:
+        del self._events[fd]
 
     def poll(self, milliseconds: float | None = None, /) -> list[tuple[int, int]]:
         readers = [fd for fd, events in self._events.items() if events & READABLE]
@@ -147,11 +149,11 @@ def seconds_since_receive(_fd: int, /) -> float | None:
     return None
 
 
-def peer_pid(_fd: int, /) -> int | None:
+def tcp_traffic(_fd: int, /) -> TcpTraffic | None:
     return None
 
 
-def peer_uid(_sock: socket.socket, /) -> int | None:
+def peer_pid(_fd: int, /) -> int | None:
     return None
 
 

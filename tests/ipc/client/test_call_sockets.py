@@ -20,7 +20,7 @@ from embedq.ipc.client.call_sockets import CallSocket
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.host import call_sockets as host_sockets
 from embedq.ipc.host.requests import RequestHandler
-from embedq.ipc.host.router import RouterSocket
+from embedq.ipc.host.unix_router import UnixRouter
 from embedq.ipc.runtime_dir import calls_path
 from embedq.message import Draft
 from tests.ipc.client.connected import Client, reconnect
@@ -89,7 +89,7 @@ def dispatched(client, monkeypatch):
 def unread_zeromq(host):
     """Keep the host from reading its ZeroMQ socket."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(RouterSocket, "receive", lambda _: None)
+        patch.setattr(UnixRouter, "receive", lambda _: None)
         yield
     for router in host.server._routers.values():
         host.server._loop.call_soon_threadsafe(router.read)
@@ -221,7 +221,7 @@ def test_refused_socket_is_tried_again(host, monkeypatch, reason):
     client = Client(host)
     host.stack.callback(client.engine.close)
     name, value = {
-        "other user": ("peer_uid", lambda _: os.getuid() + 1),
+        "other user": ("is_allowed", lambda _: False),
         "too many": ("_DESCRIPTOR_SHARE", 0),
         "few descriptors": ("_RESERVED_DESCRIPTORS", 1 << 62),
     }[reason]
