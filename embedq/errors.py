@@ -1,9 +1,12 @@
 """The exception hierarchy. docs/reference/errors.md is generated from this module."""
 
+import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import ClassVar
+from typing import ClassVar, TypeVar
+
+_E = TypeVar("_E", bound=BaseException)
 
 
 def short_repr(value: object, most: int = 40) -> str:
@@ -482,6 +485,27 @@ def invalid_value(
     return InvalidOption(
         f"{argument} must be {expected}, got {short_repr(value)}", hint=hint, argument=argument
     )
+
+
+def copy_error(error: _E) -> _E:
+    """Return a new exception for one of several calls that fail for the same reason.
+
+    Raising one object repeatedly adds the frames of each call to its traceback, which keeps their
+    arguments in memory. Only the copy of an unexpected error keeps the traceback of its origin.
+    """
+    try:
+        duplicate = copy.copy(error)
+    except Exception:  # noqa: BLE001  # its constructor does not accept its own `args`
+        return error
+    duplicate.__cause__, duplicate.__context__ = error.__cause__, error.__context__
+    duplicate.__suppress_context__ = error.__suppress_context__
+    if hasattr(error, "__notes__"):
+        duplicate.__notes__ = list(error.__notes__)
+    if isinstance(duplicate, EmbedqError):
+        duplicate.details = dict(duplicate.details)
+    else:
+        duplicate.__traceback__ = error.__traceback__
+    return duplicate
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from embedq.access.host_view import HostView
 from embedq.access.observer import NO_RESPONSE, Connect
 from embedq.access.queries import StoreQueries
-from embedq.errors import GroupNotFound, QueueNotFound, StorageError, WrongVersion
+from embedq.errors import GroupNotFound, QueueNotFound, StorageError, WrongVersion, copy_error
 from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.ownership import find_owner
@@ -114,7 +114,7 @@ class StoreView(StoreQueries):
     def optional_host(self) -> Iterator[Backend | None]:
         """Like `host`, for a caller that uses the stored answer if the host does not respond."""
         if self._connect_error is not None:
-            raise self._connect_error
+            raise copy_error(self._connect_error)
         try:
             with self._connect() as host:
                 yield host

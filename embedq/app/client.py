@@ -14,7 +14,7 @@ from embedq.app.failover import Failover, HostHandle
 from embedq.app.host import Host
 from embedq.app.kept_leases import KeptLeases, lingering_hosts
 from embedq.clock import Clock, SystemClock
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, copy_error
 from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.support.database_url import OUTAGE_REPORT_S
@@ -278,7 +278,7 @@ class Client:
         finally:
             unsubscribe()
         if self.backend.failure is not None:
-            raise self.backend.failure
+            raise copy_error(self.backend.failure)
 
     def fail_pulled(self, error: Exception) -> None:
         """See `Host.fail_pulled`. Only `close` waits for the host, and for a limited time."""

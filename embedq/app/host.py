@@ -17,7 +17,7 @@ from embedq.app.host_preference import Handover
 from embedq.app.kept_leases import KeptLeases, close_lingering_host
 from embedq.app.settings import NO_ENDPOINT, Durability, Settings
 from embedq.clock import Clock
-from embedq.errors import EmbedqError, StoreClosed
+from embedq.errors import EmbedqError, StoreClosed, copy_error
 from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
 from embedq.storage.disk import descriptors
@@ -337,7 +337,7 @@ class Host:
             unsubscribe()
         failure = self.backend.store.stopped
         if failure is not None and not isinstance(failure, StoreClosed):
-            raise failure
+            raise copy_error(failure)
 
     def fail_pulled(self, error: Exception) -> None:
         """Record `error` as a crash for the pulled messages that are not settled."""

@@ -15,7 +15,7 @@ from embedq.broker.ready import Timeline
 from embedq.broker.refill import rebuild_index, recover_leases, refill_index
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import SystemClock
-from embedq.errors import GroupNotFound
+from embedq.errors import GroupNotFound, copy_error
 from embedq.names import is_stream_queue
 from embedq.storage.read import journal, workflows
 
@@ -104,7 +104,7 @@ class IdleWait:
             with writer.entry, writer.lock:
                 writer.settle()
                 if engine.store.stopped is not None:
-                    raise engine.store.stopped
+                    raise copy_error(engine.store.stopped)
                 self._unwatch()
                 result = writer.change(self._check_targets)
             if isinstance(result, IdleState):

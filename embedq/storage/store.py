@@ -21,6 +21,7 @@ from embedq.errors import (
     StorageError,
     StoreBusy,
     StoreFailed,
+    copy_error,
 )
 from embedq.ids import new_store_key, wait_for_seq_limit
 from embedq.policy import QueuePolicy
@@ -299,7 +300,7 @@ class Store(ABC):
             # being counted in `refused`, so the writer repeats the rollback on the next call.
             failure = StoreFailed(f"{self._name}: rollback of a failed commit failed: {second}")
             self.stop(failure)
-            raise self._stopped or failure from error
+            raise copy_error(self._stopped or failure) from error
         self.refused += not_committed
         if isinstance(error, EmbedqError) or not isinstance(error, _STATEMENT_ERRORS):
             raise error
@@ -335,7 +336,7 @@ class Store(ABC):
     def settle_interrupted(self) -> None:
         """Roll back an interrupted transaction, if any, and reload the committed state."""
         if self._stopped is not None:
-            raise self._stopped
+            raise copy_error(self._stopped)
         try:
             self._roll_back()
             highest = self._execute("SELECT max(seq) FROM msg").fetchone()[0] or 0
@@ -354,7 +355,7 @@ class Store(ABC):
     def _query_writer(self, query: Callable[[Connection], T]) -> T:
         """Run a query on the write connection. The caller must hold the writer lock."""
         if self._stopped is not None:
-            raise self._stopped
+            raise copy_error(self._stopped)
         try:
             return query(self.connection)
         except ERRORS as error:

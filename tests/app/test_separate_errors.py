@@ -1,0 +1,140 @@
+"""Calls that fail for the same reason get separate exceptions, which keep no other call alive."""
+
+import asyncio
+import gc
+import threading
+import traceback
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+
+from embedq import Broker, EmbedqError, StoreBusy, StoreClosed, StoreFailed
+from embedq.errors import copy_error
+from tests.polling import wait_until
+from tests.processes import TIMEOUT_S
+
+
+@dataclass
+class Upload:
+    name: str
+
+
+@pytest.fixture(params=["file", "memory"])
+def host(request, location):
+    broker = Broker(location if request.param == "file" else ":memory:", role="host")
+    yield broker
+    with suppress(EmbedqError):
+        broker.stop()
+
+
+def error_of(call) -> BaseException:
+    with pytest.raises(Exception) as caught:  # noqa: PT011
+        call()
+    return caught.value
+
+
+def test_each_call_after_a_failure_of_the_store_has_its_own_error(host):
+    uploads = host.queue("uploads", Upload)
+    uploads.put_many([Upload("a"), Upload("b")])
+    delivery, job = uploads.get(0), host.job(name="job")(lambda: None)
+    handle = job.enqueue()
+    cause = OSError("simulated")
+    host.backend.abort("a test", cause)
+    calls = {
+        "put": lambda: uploads.put(Upload("a")),
+        "put with options": lambda: uploads.put(Upload("a"), priority=1),
+        "put_many": lambda: uploads.put_many([Upload("a")] * 2),
+        "aput": lambda: asyncio.run(uploads.aput(Upload("a"))),
+        "get": lambda: uploads.get(0),
+        "ack": delivery.ack,
+        "peek": uploads.peek,
+        "purge": uploads.purge,
+        "join": lambda: uploads.join(0),
+        "enqueue": job.enqueue,
+        "status": handle.status,
+    }
+    for name, call in calls.items():
+        errors = [error_of(call) for _ in range(3)]
+        assert len(set(map(id, errors))) == 3, name
+        assert {(type(each), each.__cause__) for each in errors} == {(StoreFailed, cause)}, name
+
+
+def test_refused_put_is_not_kept_in_memory(host):
+    uploads = host.queue("uploads", Upload)
+    uploads.put(Upload("first"))
+    host.backend.abort("a test", OSError("simulated"))
+    body = Upload("refused")
+    with suppress(StoreFailed):
+        uploads.put(body)
+    reference = weakref.ref(body)
+    del body
+    gc.collect()
+    assert reference() is None
+
+
+def test_each_call_to_a_closed_engine_has_its_own_error(engine):
+    queue = engine.queue("uploads")
+    engine.close()
+    first, second = (error_of(lambda: engine.put(queue, b"")) for _ in range(2))
+    assert isinstance(first, StoreClosed)
+    assert first is not second
+
+
+@pytest.mark.parametrize("error_class", [StoreBusy, RuntimeError])
+def test_each_caller_of_a_failed_commit_has_its_own_error(engine, monkeypatch, error_class):
+    queue, store, writer = engine.queue("uploads"), engine.store, engine.writer
+    is_held, release = threading.Event(), threading.Event()
+
+    def fail_commit(_ops):
+        store.refused += 1
+        raise error_class("simulated")
+
+    def hold_lock():
+        with writer.lock:
+            is_held.set()
+            release.wait(TIMEOUT_S)
+
+    with monkeypatch.context() as patch, ThreadPoolExecutor(4) as threads:
+        patch.setattr(store, "commit", fail_commit)
+        threads.submit(hold_lock)
+        assert is_held.wait(TIMEOUT_S)
+        puts = [threads.submit(engine.put, queue, b"") for _ in range(3)]
+        wait_until(lambda: writer._tasks.qsize() >= 2)
+        release.set()
+        errors = [put.exception(TIMEOUT_S) for put in puts]
+    assert set(map(type, errors)) == {error_class}
+    assert len(set(map(id, errors))) == 3
+
+
+def test_async_puts_of_one_commit_have_their_own_errors(host):
+    uploads = host.queue("uploads", bytes)
+    uploads.put(b"")
+    host.backend.abort("a test", OSError("simulated"))
+
+    async def put_together():
+        return await asyncio.gather(*(uploads.aput(b"") for _ in range(3)), return_exceptions=True)
+
+    errors = asyncio.run(put_together())
+    assert set(map(type, errors)) == {StoreFailed}
+    assert len(set(map(id, errors))) == 3
+
+
+def test_copy_shares_no_mutable_state():
+    error = StoreFailed("failed", hint="restart", planned=True)
+    error.add_note("first")
+    duplicate = copy_error(error)
+    assert (str(duplicate), duplicate.details) == (str(error), error.details)
+    duplicate.add_note("second")
+    duplicate.details.clear()
+    assert (error.__notes__, error.details) == (["first"], {"planned": True})
+
+
+def test_copy_of_an_unexpected_error_shows_its_origin():
+    def origin():
+        raise KeyError("simulated")
+
+    frames = traceback.extract_tb(copy_error(error_of(origin)).__traceback__)
+    assert frames[-1].name == "origin"
