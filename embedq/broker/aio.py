@@ -31,7 +31,7 @@ from embedq.broker.put import BoundedPut, PlainPut, PutRequest, needs_recount, q
 from embedq.broker.refill import refill_index
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease, QueueState, Waiter, Waiters
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, copy_error
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.storage.ops import PutPlain, rows_put_result
 from embedq.storage.rows import Row
@@ -245,7 +245,7 @@ class _SharedRecount:
         self._waiting.append(future)
         await future
         if self._error is not None:
-            raise self._error
+            raise copy_error(self._error)
 
     def _recount(self) -> None:
         try:
@@ -450,4 +450,4 @@ def _resolve_puts(puts: list[_PendingPut], op: PutPlain, error: BaseException | 
         if error is None:
             future.set_result(seq)
         else:
-            future.set_exception(error)
+            future.set_exception(copy_error(error))
