@@ -7,7 +7,7 @@ import msgspec
 
 from embedq.errors import InvalidName, InvalidOption, LimitExceeded
 from embedq.limits import LIMITS, Limits
-from embedq.names import check_header_name
+from embedq.names import check_header_name, plain_str
 
 #: Decodes the stored form of headers.
 decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -42,7 +42,18 @@ def checked_headers(headers: object, limits: Limits) -> dict[str, str] | None:
         raise LimitExceeded(msg, limit="headers_count")
     if not _are_short_ascii(checked, limits):
         _check_each(checked, limits)
+    for name, value in checked.items():
+        if type(name) is not str or type(value) is not str:
+            return {plain_str(name): plain_str(value) for name, value in checked.items()}
     return checked or None
+
+
+def headers_size(headers: Mapping[str, str] | None) -> int:
+    """Return the bytes of UTF-8 in the names and values of valid headers."""
+    if not headers:
+        return 0
+    text = "".join(headers) + "".join(headers.values())
+    return len(text) if text.isascii() else len(text.encode())
 
 
 def _are_short_ascii(headers: dict[str, str], limits: Limits) -> bool:

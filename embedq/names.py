@@ -24,23 +24,28 @@ def is_stream_queue(name: str) -> bool:
     return name.startswith(STREAM_QUEUE_PREFIX)
 
 
+def plain_str(text: str) -> str:
+    """Return the characters of a `str` subclass as a `str`, which every encoder accepts."""
+    return str.__str__(text)  # `str(text)` calls a method that the subclass can override
+
+
 def check_queue_name(name: str) -> str:
-    """Return `name` if it is a valid queue name, or raise InvalidName."""
+    """Return `name` as a plain str if it is a valid queue name, or raise InvalidName."""
     return _check(name, "queue name", LIMITS.name_bytes)
 
 
 def check_group_name(name: str) -> str:
-    """Return `name` if it is a valid consumer group name, or raise InvalidName."""
+    """Return `name` as a plain str if it is a valid consumer group name, or raise InvalidName."""
     return _check(name, "group name", LIMITS.name_bytes)
 
 
 def check_key(key: str, what: str) -> str:
-    """Return `key` if it is a valid key, or raise InvalidName for the argument `what`."""
+    """Return `key` as a plain str if it is valid, or raise InvalidName for the argument `what`."""
     return _check(key, what, LIMITS.key_bytes)
 
 
 def check_header_name(name: str) -> str:
-    """Return `name` if it is a valid header name, or raise InvalidName."""
+    """Return `name` as a plain str if it is a valid header name, or raise InvalidName."""
     return _check(name, "header name", LIMITS.name_bytes)
 
 
@@ -83,12 +88,8 @@ def _unescape(match: re.Match[bytes]) -> bytes:
 
 
 def _check(name: object, what: str, max_bytes: int) -> str:
-    if not isinstance(name, str):
-        msg = f"{what} must be str, got {type(name).__name__}"
-        hint = "pass its name or id as a str" if hasattr(name, "name") else "convert it with str()"
-        raise InvalidName(
-            msg, what=what, hint=None if name is None or isinstance(name, bytes) else hint
-        )
+    if type(name) is not str:
+        name = _plain_name(name, what)
     if not name:
         msg = f"{what} must not be empty"
         raise InvalidName(msg, what=what)
@@ -104,6 +105,16 @@ def _check(name: object, what: str, max_bytes: int) -> str:
             msg = f"{what} {_preview(name)} contains the control character {code}"
             raise InvalidName(msg, what=what)
     return name
+
+
+def _plain_name(name: object, what: str) -> str:
+    if not isinstance(name, str):
+        msg = f"{what} must be str, got {type(name).__name__}"
+        hint = "pass its name or id as a str" if hasattr(name, "name") else "convert it with str()"
+        raise InvalidName(
+            msg, what=what, hint=None if name is None or isinstance(name, bytes) else hint
+        )
+    return plain_str(name)
 
 
 def _too_long(name: str, what: str, max_bytes: int) -> bool:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Final, Protocol
 from zlib import crc32
 
 import msgspec
 
-from embedq.errors import LimitExceeded
-from embedq.limits import LIMITS, Limits
+from embedq.errors import LimitExceeded, invalid_value
+from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft
 from embedq.storage.rows import Row
 
 _encode_headers = msgspec.msgpack.Encoder().encode
+#: More than any stored text, because the host must redact a text before it truncates it.
+_TEXT_CHARS: Final = 2 * MIB
 
 
 class Named(Protocol):
@@ -87,6 +89,13 @@ def check_batch(queue: Named, sizes: Sequence[int], limits: Limits) -> None:
             hint="split the batch into several calls",
             limit="batch_bytes",
         )
+
+
+def checked_text(value: object, argument: str, hint: str | None = None) -> str:
+    """Return a free-text argument in a form that can be sent and stored. Raises InvalidOption."""
+    if not isinstance(value, str):
+        raise invalid_value(argument, value, "a str", hint)
+    return truncate_text(value, _TEXT_CHARS)
 
 
 def truncate_text(text: str, limit: int = LIMITS.error_bytes) -> str:

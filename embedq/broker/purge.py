@@ -15,7 +15,6 @@ from embedq.broker.core import (
     ExclusiveCompositeTask,
     Progress,
     RemoveSettledTask,
-    check_progress,
 )
 from embedq.broker.dispositions import ACK, Rejected
 from embedq.broker.offsets import advance_offset
@@ -199,7 +198,6 @@ def purge_queue(
 
     Each batch is one commit. If the call is interrupted, repeat it to delete the rest.
     """
-    check_progress(progress)
     with engine.prefetched.recalled(queue):
         return _purge(engine, queue, None, progress, upto)
 
@@ -208,7 +206,6 @@ def purge_group(
     engine: Core, group: GroupState, progress: Progress | None = None, upto: int = SEQ_MAX
 ) -> int:
     """Acknowledge a group's current messages up to `upto`, leased or not; return their number."""
-    check_progress(progress)
     with engine.prefetched.recalled(group.queue):
         return _purge(engine, group.queue, group, progress, upto)
 

@@ -382,8 +382,8 @@ def _as_stored(name: str, function: Callable[..., object], value: object) -> obj
 def _number(argument: str, value: float) -> float:
     try:
         if math.isfinite(value):
-            return value if type(value) is int else float(value)
-    except TypeError:
+            return value if type(value) is int and abs(value) < 1 << 63 else float(value)
+    except (TypeError, OverflowError):
         pass
     message = f"{argument} must be a finite number, got {short_repr(value)}"
     raise InvalidOption(message, hint="pass text as message=", argument=argument)

@@ -236,6 +236,8 @@ class JobHandle(Serializable, Generic[R]):
         Returns:
             Whether the job is now cancelled, or with `cleanup`, has been asked to stop.
         """
+        force = bool(force)
+        cleanup = bool(cleanup)
         if force and cleanup:
             raise InvalidOption(
                 "force and cleanup cannot be used together",
@@ -298,10 +300,11 @@ class JobHandle(Serializable, Generic[R]):
             LimitExceeded: The JSON of the value exceeds `signal_bytes`.
         """
         backend = self._broker.backend
+        name = check_key(name, "signal name")
         data = signals.encode_signal(value, f"signal {short_repr(name)}")
         suspension.check_signal(name, data, backend.limits)
         if dedup_key is not None:
-            check_key(dedup_key, "dedup_key")
+            dedup_key = check_key(dedup_key, "dedup_key")
         if not isinstance(replace, bool):
             raise invalid_value("replace", replace, "True or False")
         seq = self._stored_seq()

@@ -78,7 +78,7 @@ class NamedJob:
 def stub_job(producer: Jobs, name: str) -> AnyJob:
     """Return an undeclared job that accepts any JSON arguments."""
     job: AnyJob = Job(producer, lambda *_args, **_kwargs: None, {"name": name})
-    job.codec = _JsonCallCodec(name, job.function, None)
+    job.codec = _JsonCallCodec(job.name, job.function, None)
     return job
 
 

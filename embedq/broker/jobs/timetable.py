@@ -14,8 +14,9 @@ from cronsim import CronSim, CronSimError
 from embedq.broker.jobs.bounds import UNBOUNDED, Bounds, split_bounds
 from embedq.broker.jobs.cron import Cron
 from embedq.clock import parse_duration, to_ms
-from embedq.errors import InvalidOption, short_repr
+from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.limits import LIMITS
+from embedq.names import plain_str
 from embedq.policy import Duration
 from embedq.storage.read.jobs import MISSED_AFTER_MS
 
@@ -69,7 +70,9 @@ class Timetable:
                 hint='write @broker.schedule("0 3 * * *") or @broker.schedule(every="10m")',
                 argument="every",
             )
-        self.tz = str(tz)
+        if not isinstance(tz, str | tzinfo):
+            raise invalid_value("tz", tz, "the name of a time zone or a ZoneInfo")
+        self.tz = plain_str(str(tz))
         self.bounds = bounds
         self.zone = _zone(self.tz)
         self._interval = 0 if every is None else _interval_ms(every, self.tz)

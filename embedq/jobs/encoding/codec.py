@@ -234,7 +234,7 @@ class CallCodec:
                         traits=self.traits(),
                     )
                 )
-            except UnicodeEncodeError:
+            except ValueError:  # a lone surrogate, or an integer with too many digits
                 pass  # reported below, with the name of the argument
         try:
             call = self._call(0, args, kwargs)

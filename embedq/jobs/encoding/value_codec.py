@@ -71,7 +71,10 @@ class ValueCodec:
         """
         untyped = self.annotation is Any
         if type(value) in self.scalars and type(value) is not str:  # a str can be invalid
-            return _encode(value)
+            try:
+                return _encode(value)
+            except ValueError:  # an integer with too many digits
+                pass  # reported below
         try:
             list_type = None if untyped and not exact else self._list_type
             return encode([value], list_type, exact=exact)[1][1:-1]

@@ -92,7 +92,7 @@ def cancel(backend: Backend, seqs: Sequence[int], *, force: bool = False) -> lis
     for seq in sorted(seqs, reverse=True):  # cancelling a job can start the next one of its key
         record = backend.admin.job_get(seq)
         if record is not None and record.state not in FINAL_STATES:
-            record = backend.admin.job_cancel(seq, force=force)
+            record = backend.admin.job_cancel(seq, force=bool(force))
             if record is not None and record.state == "cancelled":
                 cancelled.append(seq)
     return cancelled[::-1]

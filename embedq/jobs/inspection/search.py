@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from embedq.broker.encoding import checked_text
 from embedq.broker.redaction import HIDDEN
 from embedq.broker.redactor import UNAVAILABLE, Redactor
-from embedq.clock import SystemClock, parse_duration
+from embedq.clock import SystemClock, parse_duration, to_ms
 from embedq.errors import InvalidOption, JobNotFound, invalid_value, short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
@@ -93,6 +94,8 @@ def make_filter(
             hint="swap the two times",
             argument="since",
         )
+    name = None if name is None else checked_text(name, "name")
+    queue = None if queue is None else checked_text(queue, "queue")
     words, seq = _words(search), None
     if len(words) == 1:
         with suppress(JobNotFound):
@@ -127,7 +130,7 @@ def _time_ms(time: PastTime | None, name: str, now_ms: int) -> int | None:
         return None
     if not isinstance(time, datetime):
         try:
-            return max(0, now_ms - round(parse_duration(time, name) * 1000))
+            return max(0, now_ms - to_ms(parse_duration(time, name)))
         except InvalidOption:
             expected = "an age of zero or more or a datetime"
             raise invalid_value(name, time, expected, _TIME_HINT) from None
