@@ -1,10 +1,15 @@
 """JSON conversion for result types, including support for FastAPI and pydantic."""
 
+import math
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import Any, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import msgspec
+
+#: A value that exceeds the recursion limit is cut off after this many levels.
+_SHOWN_LEVELS: Final = 100
+_TOO_DEEP: Final = "<nested too deeply to be shown>"
 
 
 class Serializable:
@@ -23,7 +28,7 @@ class Serializable:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a JSON-compatible dictionary."""
-        return {name: _to_json(self._json_value(name)) for name in self._json_types()}
+        return {name: _field_to_json(self._json_value(name)) for name in self._json_types()}
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         # FastAPI calls dict() on the result of a route that has no return annotation.
@@ -72,11 +77,20 @@ def _pydantic_serializer() -> object:
     return SchemaSerializer(core_schema.any_schema(serialization=serialization))
 
 
-def _to_json(value: object) -> object:
+def _field_to_json(value: object) -> object:
+    try:
+        return _to_json(value, math.inf)
+    except RecursionError:  # the encoder of a job's arguments accepts more levels
+        return _to_json(value, _SHOWN_LEVELS)
+
+
+def _to_json(value: object, levels: float) -> object:
     if isinstance(value, Serializable):
         return value.to_dict()
+    if isinstance(value, Mapping | list | tuple) and levels <= 0:
+        return _TOO_DEEP
     if isinstance(value, Mapping):
-        return {key: _to_json(item) for key, item in value.items()}
+        return {key: _to_json(item, levels - 1) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_to_json(item) for item in value]
+        return [_to_json(item, levels - 1) for item in value]
     return msgspec.to_builtins(value)

@@ -1,6 +1,7 @@
 """A value that is hard to encode, store or show has the same outcome in a host and in a client."""
 
 import inspect
+import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -227,6 +228,7 @@ def samples(location) -> Iterator[list[Sample]]:
         client = Broker(location, role="client")
         for broker in (host, client):
             stack.callback(broker.stop)
+        assert host.backend.local_engine is not None  # a started broker would run the jobs
         yield [Sample(host, "host"), Sample(client, "client")]
 
 
@@ -298,3 +300,15 @@ def test_job_reports_huge_progress(samples: list[Sample], done: int) -> None:
 
     client.start()
     assert counter.enqueue().result(TIMEOUT_S) is None
+
+
+@pytest.mark.usefixtures("paused_gc")
+@pytest.mark.parametrize("levels", [150, 700])
+def test_deeply_nested_arguments_can_be_shown(samples: list[Sample], levels: int) -> None:
+    value = reduce(lambda inner, _: {"a": inner}, range(levels), 1)
+    for sample in samples:
+        status = sample.job.enqueue(value).status()
+        schedule = sample.jobs.set_schedule("deep", sample.job, every="1w", args=[value])
+        for record in (status, schedule):
+            [shown] = json.loads(json.dumps(record.to_dict()))["args"]
+            assert shown == value or (levels > 150 and "nested too deeply" in str(shown))
