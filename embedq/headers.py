@@ -49,11 +49,11 @@ def checked_headers(headers: object, limits: Limits) -> dict[str, str] | None:
 
 
 def headers_size(headers: Mapping[str, str] | None) -> int:
-    """Return the bytes of UTF-8 in the names and values of valid headers."""
+    """Return the bytes of UTF-8 in the names and values of headers."""
     if not headers:
         return 0
     text = "".join(headers) + "".join(headers.values())
-    return len(text) if text.isascii() else len(text.encode())
+    return len(text) if text.isascii() else len(text.encode(errors="surrogatepass"))
 
 
 def _are_short_ascii(headers: dict[str, str], limits: Limits) -> bool:

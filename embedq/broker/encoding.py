@@ -9,6 +9,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import LimitExceeded, invalid_value
+from embedq.headers import headers_size
 from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft
 from embedq.storage.rows import Row
@@ -69,8 +70,19 @@ def body_too_large(queue: Named, size: int, limits: Limits) -> LimitExceeded:
     )
 
 
-def check_batch(queue: Named, sizes: Sequence[int], limits: Limits) -> None:
-    """Raise LimitExceeded if a batch with these body sizes exceeds a limit."""
+def check_drafts(queue: Named, drafts: Sequence[Draft], limits: Limits) -> None:
+    """Raise LimitExceeded if a batch exceeds a limit. A single message may add its headers."""
+    if len(drafts) == 1:
+        size = len(drafts[0].body)
+        if size > limits.body_bytes or size > limits.batch_bytes:
+            check_batch(queue, [size], limits)
+        return
+    headers = sum([headers_size(draft.headers) for draft in drafts if draft.headers])
+    check_batch(queue, [len(draft.body) for draft in drafts], limits, headers)
+
+
+def check_batch(queue: Named, sizes: Sequence[int], limits: Limits, headers: int = 0) -> None:
+    """Raise LimitExceeded if a batch with these body sizes and header bytes exceeds a limit."""
     if len(sizes) > limits.batch_messages:
         raise LimitExceeded(
             f"queue {queue.name!r}: a batch of {len(sizes)} messages exceeds "
@@ -81,10 +93,10 @@ def check_batch(queue: Named, sizes: Sequence[int], limits: Limits) -> None:
     largest = max(sizes, default=0)
     if largest > limits.body_bytes:
         raise body_too_large(queue, largest, limits)
-    total = sum(sizes)
+    total = sum(sizes) + headers
     if total > limits.batch_bytes:
         raise LimitExceeded(
-            f"queue {queue.name!r}: a batch of {total} bytes exceeds "
+            f"queue {queue.name!r}: a batch of {total} bytes in bodies and headers exceeds "
             f"batch_bytes={limits.batch_bytes}",
             hint="split the batch into several calls",
             limit="batch_bytes",

@@ -18,7 +18,7 @@ from embedq.broker.crash_reports import host_crash_summary
 from embedq.broker.declared_limits import DeclaredLimits
 from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
-from embedq.broker.encoding import body_too_large, check_batch, row_from_draft
+from embedq.broker.encoding import body_too_large, check_batch, check_drafts, row_from_draft
 from embedq.broker.jobs.failure_handlers import enqueue_handlers
 from embedq.broker.jobs.resumption import index_resumed
 from embedq.broker.jobs.waiters import JobWaiters
@@ -305,9 +305,7 @@ class Engine:
             LimitExceeded: The batch or one of its bodies is too large.
             QueueFull: The queue is full and does not block, or the timeout expired.
         """
-        limits = self.limits
-        if len(drafts) != 1 or len(drafts[0].body) > min(limits.body_bytes, limits.batch_bytes):
-            check_batch(queue, [len(draft.body) for draft in drafts], limits)
+        check_drafts(queue, drafts, self.limits)
         if queue.policy.max_length is not None:
             return put_bounded(self, queue, drafts, timeout)
         now = int(self._time() * 1000)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from embedq.broker.claim import abandon_wait
 from embedq.broker.core import Core
-from embedq.broker.encoding import check_batch, row_from_draft
+from embedq.broker.encoding import check_batch, check_drafts, row_from_draft
 from embedq.broker.put import BoundedPut, DropOldestPut, PutRequest, queue_full
 from embedq.broker.state import QueueState, Waiter
 from embedq.errors import InvalidOption
@@ -96,6 +96,9 @@ class MultiQueueRequest(PutRequest):
         timeout: float | None,
     ) -> MultiQueueRequest:
         """Return a request whose messages are timestamped now."""
+        if batches:
+            drafts = [draft for _, each in batches for draft in each]
+            check_drafts(batches[0][0], drafts, engine.limits)
         now = engine.now_ms()
         rows = [(queue, [row_from_draft(d, now) for d in drafts]) for queue, drafts in batches]
         return cls(engine, rows, timeout, now)

@@ -31,6 +31,7 @@ from embedq.cli.put_options import (
 from embedq.cli.spool import Spool
 from embedq.cli.values import UserPath
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, short_repr
+from embedq.headers import headers_size
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
@@ -146,6 +147,7 @@ class _Producer:
         self._options = options
         self.name = name
         self.queue = queue
+        self.header_bytes = headers_size(options["headers"])
 
     def store(self, batches: Iterable[list[bytes]]) -> Iterator[Receipt]:
         """Commit each batch."""
@@ -186,7 +188,7 @@ def _enqueue_rows(
                 text = f"keyword arguments: {names}; without a header row, use --columns"
                 output.note(text, as_json=common.json)
             _print_notes(reader)
-            for receipt in producer.store(_batches(spool)):
+            for receipt in producer.store(_batches(spool, producer.header_bytes)):
                 stored += 1
                 bar(stored, spool.count)
                 if common.json:
@@ -229,15 +231,16 @@ def _calls(call: Call, reader: CsvReader, source: str) -> Iterator[Line]:
         yield number, body
 
 
-def _batches(rows: Iterable[Line]) -> Iterator[list[bytes]]:
+def _batches(rows: Iterable[Line], header_bytes: int) -> Iterator[list[bytes]]:
     """Group bodies into the largest batches that one commit accepts."""
     batch: list[bytes] = []
     size = 0
     for _, body in rows:
-        if len(batch) == LIMITS.batch_messages or size + len(body) > LIMITS.batch_bytes:
+        added = len(body) + header_bytes
+        if len(batch) == LIMITS.batch_messages or size + added > LIMITS.batch_bytes:
             yield batch
             batch, size = [], 0
         batch.append(body)
-        size += len(body)
+        size += added
     if batch:
         yield batch
