@@ -22,7 +22,7 @@ from embedq.broker.claim import (
     settle_undeliverable,
 )
 from embedq.broker.core import HANDLER_OF, Core
-from embedq.broker.encoding import body_too_large, check_batch
+from embedq.broker.encoding import body_too_large, check_batch, check_drafts
 from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.leases import leases_by_group
@@ -308,7 +308,7 @@ async def aput_drafts(
     engine: Core, queue: QueueState, drafts: Sequence[Draft], timeout: float | None = None
 ) -> list[Receipt]:
     """Store messages with headers or options. See `Engine.put_drafts`."""
-    check_batch(queue, [len(draft.body) for draft in drafts], engine.limits)
+    check_drafts(queue, drafts, engine.limits)
     task = await _arun_put(PutRequest.from_drafts(engine, queue, drafts, timeout), LoopWaiter())
     return task.receipts()
 
