@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
-from contextlib import suppress
 
 from embedq.broker.engine import Engine
 from embedq.broker.lease_recovery import expect_sessions
-from embedq.broker.queue_defaults import set_defaults
+from embedq.broker.queue_defaults import set_initial_defaults
 from embedq.clock import Clock, SystemClock
-from embedq.errors import StoreFull
 from embedq.limits import LIMITS, Limits, queue_defaults_of
 from embedq.storage.connection import Durability
 from embedq.storage.memory import MemoryStore
@@ -60,8 +58,7 @@ def open_engine(
         engine = _open_file(path, durability, clock, limits)
     try:
         if defaults := queue_defaults_of(limits):
-            with suppress(StoreFull):  # consumers must be able to start on a full disk
-                set_defaults(engine, defaults)
+            set_initial_defaults(engine, defaults)
         if survivors is not None:
             expect_sessions(engine, survivors)
     except BaseException:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -96,6 +97,7 @@ class Maintenance:
             each_minute("deliveries", self._delete_settled_deliveries),
             each_minute("blocked_calls", partial(recheck_blocked, engine)),
         ]
+        self._postponed: deque[Callable[[], object]] = deque()
         self._last_activity = self._saved_activity = (-1, -1)
         self._recount_at = self._saved_at + INTERVAL_S
         #: The latest error since the current pass began. Failed steps are retried on each pass.
@@ -237,6 +239,10 @@ class Maintenance:
         """Emit a group's pending events about interrupted attempts. Takes the writer lock."""
         self.interruptions.report(group)
 
+    def postpone(self, write: Callable[[], object]) -> None:
+        """Repeat a write that has failed, as on a full disk, in each pass until it succeeds."""
+        self._postponed.append(write)
+
     # Maintenance steps
 
     def run_once(self) -> None:
@@ -249,6 +255,7 @@ class Maintenance:
             self._expire_leases,
             self.interruptions.run,
             self._engine.attempt_limits.save,
+            self._run_postponed,
             self._expire_messages,
             self._run_workflows,
             self._job_cleanup.wake_waiters,
@@ -291,6 +298,16 @@ class Maintenance:
         except Exception as error:  # noqa: BLE001  # a bug in one step must not stop the rest
             _log.exception("maintenance step %s failed", getattr(step, "__name__", step))
             self.last_error = error
+
+    def _run_postponed(self) -> None:
+        for _ in range(len(self._postponed)):
+            write = self._postponed.popleft()
+            try:
+                write()
+            except EmbedqError as error:
+                if error.retryable:
+                    self._postponed.append(write)
+                raise
 
     @property
     def _space(self) -> DiskSpace | None:

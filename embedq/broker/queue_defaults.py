@@ -17,7 +17,7 @@ from embedq.broker.call_records import commit_recorded, current_call
 from embedq.broker.core import Core
 from embedq.broker.registry import declare_queue, register_queue
 from embedq.broker.state import QueueState
-from embedq.errors import InvalidOption
+from embedq.errors import InvalidOption, StoreFull
 from embedq.policy import QueueDefaults
 from embedq.storage import statements
 from embedq.storage.ops import DeclareQueue, Op
@@ -54,6 +54,21 @@ def set_defaults(engine: Core, changes: Mapping[str, int]) -> None:
             for queue in list(engine.queues.values()):
                 stack.enter_context(engine.prefetched.recalled(queue))
             commit_recorded(engine, _UpdateTask(engine, changes, {}))
+
+
+def set_initial_defaults(engine: Core, changes: Mapping[str, int]) -> None:
+    """Apply the defaults of a starting host. On a full disk, apply them once there is space."""
+    initial = engine.queue_defaults.policy
+
+    def set_unchanged() -> None:
+        current = engine.queue_defaults.policy
+        names = [name for name in changes if getattr(current, name) == getattr(initial, name)]
+        set_defaults(engine, {name: changes[name] for name in names})
+
+    try:
+        set_defaults(engine, changes)
+    except StoreFull:  # consumers must be able to start
+        engine.maintenance.postpone(set_unchanged)
 
 
 def declare(engine: Core, name: str, changes: Mapping[str, object]) -> QueueState:

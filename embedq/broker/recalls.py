@@ -9,6 +9,7 @@ every process before the call that caused it returns.
 from __future__ import annotations
 
 import mmap
+from array import array
 from collections.abc import Callable
 from typing import Final
 
@@ -22,6 +23,11 @@ _ROWS: Final = 128
 SUSPENDED: Final = PRIORITY_LEVELS
 _ROW_WORDS: Final = PRIORITY_LEVELS + 2
 TABLE_BYTES: Final = 8 * _ROWS * _ROW_WORDS
+
+
+def retired_table() -> bytes:
+    """Return the contents of a table with which no consumer prefetches."""
+    return array("Q", [index == SUSPENDED for index in range(_ROW_WORDS)]).tobytes() * _ROWS
 
 
 class Recalls:
@@ -40,8 +46,8 @@ class Recalls:
 
     def recall(self, queue_id: int, below: int = PRIORITY_LEVELS) -> None:
         """Recall the queue's prefetched messages that have a priority lower than `below`."""
-        row = self.row(queue_id)
         with self._lock:
+            row = self.row(queue_id)
             for priority in range(below):
                 row[priority] += 1
         self.on_recall()
@@ -52,6 +58,18 @@ class Recalls:
             with self._lock:
                 self.row(queue_id)[SUSPENDED] += 1
             self.recall(queue_id)
+
+    def move_to(self, memory: mmap.mmap) -> None:
+        """Continue to count in `memory`, and retire the previous table."""
+        with self._lock:
+            previous = Recalls()
+            previous._words = self._words
+            words = memoryview(bytearray(self._words)).cast("Q")
+            for index in range(SUSPENDED, len(words), _ROW_WORDS):
+                words[index] = 0
+            self._words = memoryview(memory).cast("Q")
+            self._words[:] = words
+            previous.retire()
 
     def unmap(self) -> None:
         """Switch to retired private counters, so that this object keeps no file mapped."""

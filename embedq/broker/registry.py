@@ -255,10 +255,17 @@ def ensure_group(
             argument="group",
         )
     if use < group.use:
-        with suppress(StoreFull):  # consumers must be able to start on a full disk
-            engine.writer.run(StoreOnlyTask(MarkGroup(group.id, UNUSED, int(use))))
+        try:
+            _save_use(engine, group, use)
+        except StoreFull:  # consumers must be able to start on a full disk
+            engine.maintenance.postpone(partial(_save_use, engine, group, use))
         group.use = min(group.use, use)
     return group
+
+
+def _save_use(engine: Core, group: GroupState, use: GroupUse) -> None:
+    if group in group.queue.groups:
+        engine.writer.run(StoreOnlyTask(MarkGroup(group.id, UNUSED, int(min(group.use, use)))))
 
 
 def _create_group(engine: Core, queue: QueueState, name: str, start: str, use: GroupUse) -> None:

@@ -188,8 +188,9 @@ class PrefetchBuffer:
         # A pipelined claim skips the limit keys of the waiting messages, which changes the order.
         keeps_order = bool(spec.limits) and spec.prefetch is None and spec.concurrency == 1
         self._may_pipeline = not (rates or keeps_order)
-        default = PREFETCH_MAX if self.tracker.is_recoverable else 1
-        self._maximum = 1 if disabled else spec.prefetch or default
+        self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
+        #: Whether the default applies, which needs a progress table that may not exist yet.
+        self._awaits_table = spec.prefetch is None and not self.tracker.is_recoverable
         #: By default, a consumer does not prefetch where that could change what is stored.
         self._strict = spec.prefetch is None
         self._lock = new_lock()
@@ -221,7 +222,9 @@ class PrefetchBuffer:
 
     def plan(self, needed: int = 1) -> PrefetchPlan | None:
         """Plan a claim for more than `needed` messages, or return None to claim only those."""
-        if self._maximum <= needed or not self._calls:
+        if self._awaits_table:
+            self._awaits_table = not self.tracker.is_recoverable
+        if self._maximum <= needed or self._awaits_table or not self._calls:
             return None
         limit = self._next_size()
         if limit <= needed or not self._policy_allows_prefetch():
@@ -408,7 +411,7 @@ class PrefetchBuffer:
             self.tracker.forget(leases)
         with self._lock:
             self.finished += settlements
-            if self._maximum == 1:
+            if self._maximum == 1 or self._awaits_table:
                 return  # The next claim commits the outcome, and needs no estimates.
             for lease, disposition in settlements:
                 if disposition is ACK and recoverable:

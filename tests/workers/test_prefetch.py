@@ -12,8 +12,9 @@ import pytest
 from embedq import RetryPolicy
 from embedq.broker.dispositions import RELEASED, Nack
 from embedq.broker.purge import purge_group, purge_queue
+from embedq.broker.recalls import Recalls
 from embedq.errors import InvalidOption, StoreBusy
-from embedq.ipc.progress.shared_recalls import create_recalls
+from embedq.ipc.progress.shared_recalls import share_recalls
 from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.message import Draft
@@ -210,7 +211,7 @@ def test_unique_key_follows_the_handler_and_not_the_lease(env, consumer, until_s
 @pytest.mark.parametrize("env", ["client"], indirect=True)
 def test_new_host_recalls_messages_of_the_previous_one(env, consumer):
     consumer.start_prefetched()
-    create_recalls(resolve_runtime_dir(env.engine.path), env.engine.store.epoch + 1)
+    share_recalls(Recalls(), resolve_runtime_dir(env.engine.path), env.engine.store.epoch + 1)
     env.until(lambda: len(env.group.leases) == 1)
 
 

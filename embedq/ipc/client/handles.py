@@ -282,6 +282,11 @@ class HeldLeases:
                 if lease.progress is not None
             ]
 
+    def counters_without_slot(self) -> list[int]:
+        """Return the counters of the leases that have no slot in the progress table."""
+        with self._lock:
+            return [counter for counter, lease in self._by_counter.items() if lease.slot < 0]
+
     def mark_auto_renewed(
         self, leases: Iterable[Lease], alive: Callable[[], bool] | None = None
     ) -> None:

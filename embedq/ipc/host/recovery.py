@@ -33,7 +33,7 @@ from embedq.broker.state import Lease
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
-from embedq.ipc.progress.shared_recalls import create_recalls, remove_recalls
+from embedq.ipc.progress.shared_recalls import remove_recalls, share_recalls
 from embedq.ipc.progress.table import RECORD_SUFFIXES, SUFFIX, Progress, owner_pid
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, REPORTED_SLOT, WorkerExit
 from embedq.lifecycle import Outcome
@@ -49,6 +49,7 @@ _REPORT_TIMEOUT_S: Final = 0.3
 #: The longest wait for the report of a supervisor that is present but blocked.
 _BLOCKED_SUPERVISOR_S: Final = 10.0
 #: Limit on stored reports, which can arrive for sessions that do not exist.
+_SHARE_RETRY_S: Final = 1.0
 _MAX_REPORTS: Final = 256
 #: Limit on the message IDs in a `worker_died` event.
 _MAX_EVENT_IDS: Final = 5
@@ -173,23 +174,24 @@ class SessionCleanup:
         self._reports: dict[bytes, asyncio.Future[WorkerExit]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._recovered_rows: list[DeliveryRow] | None = None
+        self._recalls_retry: asyncio.TimerHandle | None = None
         self._share_recalls()
 
     def _share_recalls(self) -> None:
-        """Move the recall counters to shared memory before any client can connect."""
-        engine = self._engine
+        """Move the recall counters to shared memory, and repeat that until it succeeds."""
         try:
-            shared = create_recalls(self._folder, engine.store.epoch)
+            share_recalls(self._engine.recalls, self._folder, self._engine.store.epoch)
         except OSError as error:
-            _log.info("cannot share recall counters, which limits prefetching: %s", error)
-        else:
-            engine.recalls.retire()
-            engine.recalls = shared
+            if self._recalls_retry is None:
+                _log.info("cannot share recall counters yet, which limits prefetching: %s", error)
+            self._recalls_retry = self._loop.call_later(_SHARE_RETRY_S, self._share_recalls)
 
     def close(self) -> None:
         """Cancel running tasks. The engine handles the remaining leases when it closes."""
         for task in self._tasks:
             task.cancel()
+        if self._recalls_retry is not None:
+            self._recalls_retry.cancel()
         self._engine.recalls.retire()
         self._engine.recalls.unmap()
         with suppress(OSError):  # the next host removes the file
@@ -393,8 +395,10 @@ async def record_claimant(
         tokens = _claimant_tokens(engine.store.epoch, session.id, group)
         used = tokens if (group, False) in session.claimants else tokens[:1]
         ops = [OpenSession("listeners", engine.now_ms(), token) for token in used]
-        with suppress(EmbedqError):  # a full disk must not prevent deliveries
+        try:
             await engine.arun(ExclusiveOpsTask(ops))
+        except EmbedqError:  # a full disk must not prevent deliveries
+            engine.maintenance.postpone(lambda: engine.writer.run(ExclusiveOpsTask(ops)))
 
 
 def _claimant_tokens(epoch: int, session: int, group: int) -> list[bytes]:

@@ -19,12 +19,13 @@ from embedq.broker.idempotence import RequestLog
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol
+from embedq.ipc.host.late_tables import TableSearch
 from embedq.ipc.host.recovery import RecoveredSessions, SessionCleanup
 from embedq.ipc.host.session import Session
 from embedq.ipc.liveness import ConnectionTable, connected_before
 from embedq.ipc.progress.table import is_alive, owner_pid, read_slots
 from embedq.ipc.protocol import BusyWorkers, WorkerExit
-from embedq.ipc.routes import BY_PREFIX
+from embedq.ipc.routes import BY_PREFIX, SOCKET
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.sockets import peer_pid
 from embedq.storage.epochs import find_restore
@@ -207,6 +208,8 @@ class SessionManager:
         session.route = BY_PREFIX[address[:1]]
         self.by_address[address] = session
         self._watch(session, fd)
+        if not session.slots and session.route is SOCKET:
+            TableSearch(self._engine, self.cleanup, session, hello).schedule()
         session.enqueue(self._welcome(session, hello), 1024 + 16 * len(hello.held))
         self._flush(session)
 

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from embedq.broker.recalls import TABLE_BYTES, Recalls
+from embedq.broker.recalls import TABLE_BYTES, Recalls, retired_table
 from embedq.platform.files import NO_FOLLOW, open_descriptor, remove_unless_mapped
 from embedq.platform.retry import remove_file
 
@@ -15,8 +15,8 @@ _SUFFIX: Final = ".recalls"
 _FLAGS: Final = os.O_RDWR | NO_FOLLOW
 
 
-def create_recalls(folder: Path, epoch: int) -> Recalls:
-    """Create the counters of a host, replacing those of earlier hosts. Raises OSError."""
+def share_recalls(recalls: Recalls, folder: Path, epoch: int) -> None:
+    """Move the counters of a host to a file, replacing those of earlier hosts. Raises OSError."""
     remove_recalls(folder)
     path = folder / f"{epoch}{_SUFFIX}"
     try:
@@ -24,9 +24,9 @@ def create_recalls(folder: Path, epoch: int) -> Recalls:
             open_descriptor(path, _FLAGS | os.O_CREAT | os.O_EXCL, 0o600), "r+b"
         ) as file:
             # Writing to a sparse mapping raises SIGBUS if the disk is full.
-            file.write(bytes(TABLE_BYTES))
+            file.write(retired_table())  # a client can map the file before the host does
             file.flush()
-            return Recalls(mmap.mmap(file.fileno(), TABLE_BYTES))
+            recalls.move_to(mmap.mmap(file.fileno(), TABLE_BYTES))
     except OSError:
         remove_file(path, missing_ok=True)  # clients must not rely on counters that never change
         raise

@@ -158,6 +158,11 @@ class ProgressTable:
             word = counter | LISTENER_BIT if for_listener else counter
             self._words[slot + 1] = self._little_endian(word) if self._swap else word
 
+    def start_without_slots(self, counters: Sequence[int]) -> None:
+        """Record deliveries as started in the last slots, which a host assigns last."""
+        for slot, counter in zip(range(self.slots - 1, -1, -1), counters, strict=False):
+            self.start(slot, counter)
+
     def save_times(self, slot: int, lease: Lease) -> bool:
         """Record `lease.times` after `start` and before the outcome. Return False on failure."""
         if lease.times is None or not self.belongs_to(slot, lease.counter):
