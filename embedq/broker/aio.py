@@ -22,7 +22,7 @@ from embedq.broker.claim import (
     settle_undeliverable,
 )
 from embedq.broker.core import HANDLER_OF, Core
-from embedq.broker.encoding import body_too_large, check_batch
+from embedq.broker.encoding import body_too_large, check_batch, check_drafts
 from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
 from embedq.broker.idle import IdleState, IdleWait, Target
 from embedq.broker.leases import leases_by_group
@@ -31,7 +31,7 @@ from embedq.broker.put import BoundedPut, PlainPut, PutRequest, needs_recount, q
 from embedq.broker.refill import refill_index
 from embedq.broker.retries import CrashTask
 from embedq.broker.state import Lease, QueueState, Waiter, Waiters
-from embedq.errors import EmbedqError
+from embedq.errors import EmbedqError, copy_error
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.storage.ops import PutPlain, rows_put_result
 from embedq.storage.rows import Row
@@ -245,7 +245,7 @@ class _SharedRecount:
         self._waiting.append(future)
         await future
         if self._error is not None:
-            raise self._error
+            raise copy_error(self._error)
 
     def _recount(self) -> None:
         try:
@@ -308,7 +308,7 @@ async def aput_drafts(
     engine: Core, queue: QueueState, drafts: Sequence[Draft], timeout: float | None = None
 ) -> list[Receipt]:
     """Store messages with headers or options. See `Engine.put_drafts`."""
-    check_batch(queue, [len(draft.body) for draft in drafts], engine.limits)
+    check_drafts(queue, drafts, engine.limits)
     task = await _arun_put(PutRequest.from_drafts(engine, queue, drafts, timeout), LoopWaiter())
     return task.receipts()
 
@@ -450,4 +450,4 @@ def _resolve_puts(puts: list[_PendingPut], op: PutPlain, error: BaseException | 
         if error is None:
             future.set_result(seq)
         else:
-            future.set_exception(error)
+            future.set_exception(copy_error(error))
