@@ -48,8 +48,9 @@ _log = logging.getLogger("embedq.ipc")
 _REPORT_TIMEOUT_S: Final = 0.3
 #: The longest wait for the report of a supervisor that is present but blocked.
 _BLOCKED_SUPERVISOR_S: Final = 10.0
-#: Limit on stored reports, which can arrive for sessions that do not exist.
+#: Seconds between attempts to move the recall counters to shared memory.
 _SHARE_RETRY_S: Final = 1.0
+#: Limit on stored reports, which can arrive for sessions that do not exist.
 _MAX_REPORTS: Final = 256
 #: Limit on the message IDs in a `worker_died` event.
 _MAX_EVENT_IDS: Final = 5
