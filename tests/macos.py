@@ -26,6 +26,9 @@ MAX_DESCRIPTORS = 256
 #: TMPDIR has this form. /var is a link to /private/var.
 EXAMPLE_TMPDIR = "/var/folders/36/tjdph2t965j8snz9_vkdnw0r0000gn/T/"
 SO_NWRITE = 0x1024
+#: The level and the option, on macOS and on Linux. Both results have the uid at the same offset.
+LOCAL_PEERCRED = (0, 1)
+SO_PEERCRED = (socket.SOL_SOCKET, socket.SO_PEERCRED)
 
 #: The files under tests/ that run by default, in about 45 s on two cores.
 SELECTION = (
@@ -90,7 +93,9 @@ def _use_long_tmpdir():
 
 
 def _getsockopt(sock, level, option, *size):
-    """Add SO_NWRITE, which is 0 once the connection is over, whatever has arrived."""
+    """Add LOCAL_PEERCRED, and SO_NWRITE, which is 0 once the connection is over."""
+    if sock.family == socket.AF_UNIX and (level, option) == LOCAL_PEERCRED:
+        return socket.SocketType.getsockopt(sock, *SO_PEERCRED, *size)
     if (level, option) != (socket.SOL_SOCKET, SO_NWRITE):
         return socket.SocketType.getsockopt(sock, level, option, *size)
     count = int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)

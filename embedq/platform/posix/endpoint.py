@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _socket
+import errno
 import os
 import struct
 import sys
@@ -26,8 +27,12 @@ SHORT_FOLDERS: Final[tuple[str, ...]] = (
 #: The flag of `send` that prevents SIGPIPE, whose handler belongs to the application.
 NO_SIGPIPE: Final[int] = getattr(_socket, "MSG_NOSIGNAL", 0)
 
-#: Linux `struct ucred`, of which only the uid is read.
-_PEER_USER: Final = struct.Struct("4xI4x")
+#: The uid in Linux's `struct ucred` and in the `struct xucred` of macOS.
+_PEER_USER: Final = struct.Struct("4xI")
+_MAX_CREDENTIALS_BYTES: Final = 76
+#: The macOS socket option for a peer's credentials.
+_SOL_LOCAL: Final = 0
+_LOCAL_PEERCRED: Final = 1
 
 
 def allowed_user() -> int | None:
@@ -67,11 +72,18 @@ def listen(path: Path, /) -> socket.socket:
 
 
 def is_allowed(connection: socket.socket, /) -> bool:
-    """Return whether the peer is `allowed_user`. Outside Linux, the folder's mode ensures that."""
-    if sys.platform != "linux":
-        return True
-    credentials = connection.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _PEER_USER.size)
-    user: int = _PEER_USER.unpack(credentials)[0]
+    """Return whether the peer is `allowed_user`, or only the folder's mode can ensure that."""
+    if sys.platform == "linux":
+        level = _socket.SOL_SOCKET
+        option = _socket.SO_PEERCRED
+    else:
+        level = _SOL_LOCAL
+        option = _LOCAL_PEERCRED
+    try:
+        credentials = connection.getsockopt(level, option, _MAX_CREDENTIALS_BYTES)
+    except OSError as error:
+        return error.errno in {errno.ENOPROTOOPT, errno.EOPNOTSUPP}
+    user: int = _PEER_USER.unpack_from(credentials)[0]
     return user == allowed_user()
 
 
