@@ -7,7 +7,7 @@ messages, so a client that repeats the request after a failover receives the ori
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 from embedq.broker.call_records import Record
@@ -16,13 +16,29 @@ from embedq.broker.encoding import check_batch
 from embedq.broker.put import PlainPut, RowsPut
 from embedq.broker.state import QueueState
 from embedq.clock import SystemClock
-from embedq.storage.ops import Op, PutPlain, PutResult, PutRows, SavePutResults, rows_put_result
+from embedq.storage.ops import (
+    Op,
+    PutPlain,
+    PutResult,
+    PutRows,
+    SavePutResults,
+    Transaction,
+    rows_put_result,
+)
 from embedq.storage.writer import Task
 
 #: The records of calls are kept for this many seconds after the last one, and up to this number
 #: of integers. The watermark does not apply, because clients let it pass an idempotent call.
 _CALLS_KEPT_S: Final = 60.0
 _MAX_CALL_VALUES: Final = 256
+
+
+def discard_range(results: dict[int, Any], after: int, last: int) -> None:
+    """Remove the keys in (`after`, `last`], without examining many other keys."""
+    numbers = range(after + 1, last + 1) if last - after <= len(results) else list(results)
+    for number in numbers:
+        if number <= last:
+            results.pop(number, None)
 
 
 class RequestLog:
@@ -42,11 +58,22 @@ class RequestLog:
         # Puts in the current commit. Each save replaces the session's row and must include all.
         self.pending_plain: dict[int, tuple[int, PutPlain, int, int]] = {}
         self.pending_rows: dict[int, tuple[int, PutRows]] = {}
+        #: The latest result of `shared_save_op`, until it is replaced.
+        self.last_save: Op | None = None
+
+    def shared_save_op(self) -> Op:
+        """Like `save_op`, but of several such operations in a commit only the last one runs."""
+        self.last_save = save = _SharedSave(self)
+        return save
 
     def save_op(self, n: int = 0, record: Record = None) -> SavePutResults:
         """Return the operation that stores all unconfirmed results, and a record of call `n`."""
         confirmed = self.confirmed
-        known = {key: result for key, result in self.results.copy().items() if key > confirmed}
+        results = self.results.copy()
+        known = {key: result for key, result in results.items() if key > confirmed}
+        if len(known) < len(results):  # they were recorded after their confirmation
+            for key in results.keys() - known.keys():
+                self.results.pop(key, None)
         if calls := self.calls if record is None else {**self.calls, n: record}:
             known |= {-key: (each, []) for key, each in calls.items()}
         plain, rows = list(self.pending_plain.values()), list(self.pending_rows.values())
@@ -69,11 +96,23 @@ class RequestLog:
         """Discard the results up to request `n`, which the client has received."""
         if n <= self.confirmed:
             return
-        self.confirmed = n
+        after, self.confirmed = self.confirmed, n
         if self.calls and SystemClock.monotonic() > self._calls_expire:
             self.calls = {}
-        for number in [number for number in list(self.results) if number <= n]:
-            self.results.pop(number, None)
+        discard_range(self.results, after, n)
+
+
+class _SharedSave(Op):
+    """Stores a session's results, unless a later operation of the same commit does."""
+
+    __slots__ = ("_log",)
+
+    def __init__(self, log: RequestLog) -> None:
+        self._log = log
+
+    def execute(self, tx: Transaction) -> None:
+        if self._log.last_save is self:
+            self._log.save_op().execute(tx)
 
 
 class _Batch:
@@ -137,7 +176,7 @@ class IdempotentPuts(Task):
                 ops += batch.put.prepare()
                 for log, n, offset, count in batch.puts:
                     log.pending_plain[n] = (n, batch.op, offset, count)
-        return [*ops, *[log.save_op() for log in self._logs]]
+        return [*ops, *[log.shared_save_op() for log in self._logs]]
 
     def apply(self) -> None:
         """Apply the puts and record their results."""
@@ -179,7 +218,7 @@ class IdempotentRowsPut(Task):
         if not ops:
             return ops
         self._log.pending_rows[self._n] = (self._n, self.put.op)
-        return [*ops, self._log.save_op()]
+        return [*ops, self._log.shared_save_op()]
 
     def apply(self) -> None:
         """Apply the put and record its result, unless the queue was full."""
