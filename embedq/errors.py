@@ -402,7 +402,7 @@ class NoHost(StorageError):
 
 
 class WrongVersion(StorageError):
-    """The host runs another release of embedq than this process. The call had no effect."""
+    """The host runs another release of embedq than this process. No put or enqueue was stored."""
 
     code = "wrong_version"
     retryable = True

@@ -63,7 +63,7 @@ _log = logging.getLogger("embedq.jobs")
 #: The queues and jobs for which this process has warned of a deadlock.
 _warned: set[tuple[str, str]] = set()
 
-#: Concurrent waits per event loop. The host limits the requests in flight per client.
+#: Concurrent waits per event loop. Each one occupies a task in the host.
 _ASYNC_WAITS_MAX: Final = 2_000
 _wait_slots: weakref.WeakValueDictionary[int, asyncio.Semaphore] = weakref.WeakValueDictionary()
 #: Timeouts use real time, so that a wait also ends under a virtual clock.

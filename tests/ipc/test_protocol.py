@@ -59,6 +59,7 @@ REQUESTS: list[protocol.AnyRequest] = [
     protocol.Subscribe(["a", "b"]),
     protocol.Bye(1),
     protocol.Report(9, [protocol.WireDisposition(1, 2, 3, times=(4, 5))], [6], [7], 8),
+    protocol.Confirm(3, [5, 7]),
 ]
 RESPONSES: list[protocol.AnyResponse] = [
     protocol.Welcome(1, 2, 3, bytes(16), 4, 5, 6, [(0, 9)], 7, (8, 9)),

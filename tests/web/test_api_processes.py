@@ -150,7 +150,7 @@ def test_request_without_a_wait_slot_polls(broker, reads, monkeypatch):
 @every_store_and_route
 @pytest.mark.parametrize("caller", ["request", "aresult"])
 def test_host_ends_a_wait_that_its_client_has_abandoned(location, route, caller, monkeypatch):
-    """Otherwise, such waits use up the requests that the host allows for the whole process."""
+    """Otherwise, the host keeps a task for each such wait."""
     monkeypatch.setattr("embedq.broker.jobs.waiting.WAIT_MAX_S", 3600)
     monkeypatch.setattr("embedq.web.api._MAX_WAIT_S", 3600)
     waits, wait = [], Admin._async_job_wait

@@ -17,6 +17,7 @@ from embedq.errors import InvalidOption, KeyRefused, NoHost
 from embedq.ipc import protocol
 from embedq.ipc.address import is_address, is_endpoint
 from embedq.ipc.client.connection import Connection
+from embedq.ipc.client.request_errors import is_outcome_unknown
 from embedq.ipc.keys import client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
@@ -72,6 +73,8 @@ def connect_admin(
         try:
             return connection.call(method, args, idempotent, progress)
         except NoHost as error:
+            if is_outcome_unknown(error):  # the endpoint was right
+                raise
             raise _no_host(endpoint, error) from error
 
     try:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
 from embedq.clock import SystemClock
 from embedq.errors import NoHost
 from embedq.ipc import protocol
@@ -17,7 +15,6 @@ from embedq.support.wakeup import Wakeup
 _PING_INTERVAL_S: Final = 0.1
 #: The longest wait for a response while the host answers pings.
 _DEADLINE_S: Final = 30.0
-_NO_ARGUMENTS: Final = msgspec.Raw(msgspec.msgpack.encode([]))
 
 
 class HostProbe:
@@ -57,8 +54,7 @@ class HostProbe:
         )
 
     def _ping(self, timeout: float) -> bool:
-        # The host refuses an unknown method at once, without waiting for one of its threads.
-        responses, done = self._send(lambda n, _: protocol.Call(n, "ping", _NO_ARGUMENTS))
+        responses, done = self._send(lambda n, _: protocol.ping(n))
         if not done.wait(timeout):
             self._late, self._waited_s = responses, timeout
         return bool(responses)

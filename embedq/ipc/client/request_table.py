@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from embedq.broker.backend import waits_for_host
+from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol
+from embedq.ipc.client import held_calls
 from embedq.ipc.protocol import Request, Response
 from embedq.ipc.rpc import RECORDED_METHODS, OnProgress
 from embedq.storage.rows import Row
+
+if TYPE_CHECKING:
+    from embedq.ipc.client.handles import RemoteQueue
 
 OnResponse = Callable[["PendingRequest"], object]
 
 #: A batch of frames is sent once it reaches either limit.
 _MESSAGE_BYTES: Final = 1 << 20
 _MESSAGE_FRAMES: Final = 1_000
-#: Limit on remembered abandoned requests. A host runs at most this many for one session.
-_MAX_ABANDONED: Final = 4_096
+#: The results of concurrent requests are confirmed once there are this many.
+_CONFIRMED_TOGETHER: Final = 32
 #: Forgotten puts leave the outbox together, once they hold this much memory per queued frame.
 #: Searching the outbox for each of them would take quadratic time.
 _FORGOTTEN_BYTES_PER_FRAME: Final = 1 << 10
@@ -41,6 +46,8 @@ class PendingRequest:
     progress: OnProgress | None = None
     #: Returns the frame with the current ids, for its number and watermark.
     build: Callable[[int, int], Request] | None = None
+    #: The queues of a put.
+    into: Sequence[RemoteQueue] = ()
     response: Response | None = None
     #: The key of the database that has given the response.
     store_key: bytes = b""
@@ -70,17 +77,25 @@ class RequestTable:
         "_pending",
         "_resend_up_to",
         "_seen",
+        "_to_resend",
+        "_unconfirmed",
         "abandoned",
         "direct",
+        "held",
         "outbox",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, monotonic: Callable[[], float] = SystemClock.monotonic) -> None:
         self._pending: dict[int, PendingRequest] = {}
         self._last = 0
         self._resend_up_to = 0
         self._seen = 0  # the latest watermark, which never decreases
+        self._to_resend: list[PendingRequest] = []
+        #: The completed requests whose results the watermark may not cover.
+        self._unconfirmed: list[int] = []
         self.outbox: deque[Request] = deque()
+        #: The pending requests that have not entered the outbox yet.
+        self.held = held_calls.HeldCalls(self._queue, monotonic)
         #: The size of the forgotten puts that may still be in the outbox, or 0 if there are none.
         self._forgotten_bytes = 0
         #: The requests that failed in this process after they were sent, and that the host may
@@ -129,8 +144,14 @@ class RequestTable:
             pending.sent &= pending.idempotent
 
     def add(self, pending: PendingRequest) -> None:
-        """Queue a request. It must have the most recently issued number."""
+        """Queue or hold a request. It must have the most recently issued number."""
         self._pending[pending.n] = pending
+        if self.held.backlogs or len(self._pending) > held_calls.BATCH_CALLS:
+            self.held.add(pending)
+        else:
+            self.outbox.append(pending.frame)
+
+    def _queue(self, pending: PendingRequest) -> None:
         self.outbox.append(pending.frame)
 
     def insert(self, pending: PendingRequest) -> None:
@@ -143,14 +164,29 @@ class RequestTable:
         return self._pending.get(n)
 
     def pop(self, n: int) -> PendingRequest | None:
-        """Remove and return request `n` if it is in flight."""
-        return self._pending.pop(n, None)
+        """Remove and return request `n` if it is in flight. This can queue a `Confirm` frame."""
+        pending = self._pending.pop(n, None)
+        if pending is not None:
+            self.held.remove(n)
+            if getattr(pending.frame, "seen", n) < n - 1:  # an earlier request was in flight
+                self._confirm(n)
+        return pending
+
+    def _confirm(self, n: int) -> None:
+        """Confirm a result behind the queued frames, which can include a copy of its request."""
+        self._unconfirmed.append(n)
+        if len(self._unconfirmed) >= _CONFIRMED_TOGETHER:
+            seen = self.watermark
+            numbers = [number for number in self._unconfirmed if number > seen]
+            self.outbox.append(protocol.Confirm(seen, numbers))
+            self._unconfirmed = []
 
     def cancel(self, n: int) -> None:
         """Ask this host, and any later one, to stop waiting on request `n`."""
         pending = self._pending.get(n)
         if pending is not None:
             pending.cancelled = True
+            self.held.release(n)
             self.outbox.append(protocol.Cancel(n))
 
     def forget_unsent_put(self, pending: PendingRequest) -> bool:
@@ -160,6 +196,7 @@ class RequestTable:
         # The constant makes even empty puts leave once they are half of the outbox.
         self._forgotten_bytes += _size_of(pending.frame) + 2 * _FORGOTTEN_BYTES_PER_FRAME
         self._pending.pop(pending.n, None)
+        self.held.remove(pending.n)
         if self._forgotten_bytes >= len(self.outbox) * _FORGOTTEN_BYTES_PER_FRAME:
             self._unqueue_forgotten_puts()
         return True
@@ -209,12 +246,14 @@ class RequestTable:
         removed = list(filter(condition, self._pending.values()))
         for pending in removed:
             del self._pending[pending.n]
+            self.held.remove(pending.n)
             if abandon and pending.sent:
                 self._abandon(pending)
         return removed
 
     def rebuild(self) -> list[PendingRequest]:
         """Build all frames again. Remove and return the requests for which that sets `error`."""
+        self.held.clear()  # `resend` then sends them
         for pending in self._pending.values():
             try:
                 if pending.build is not None:
@@ -223,34 +262,36 @@ class RequestTable:
                 pending.error = error
         return self._pop_where(lambda each: each.error is not None, abandon=False)
 
-    def pop_sent(self) -> list[PendingRequest]:
-        """Remove and return all requests that were sent."""
-        return self._pop_where(lambda each: each.sent)
+    def pop_sent(
+        self, condition: Callable[[PendingRequest], bool] = lambda _: True
+    ) -> list[PendingRequest]:
+        """Remove and return the requests that were sent and meet a condition."""
+        return self._pop_where(lambda each: each.sent and condition(each))
 
     def _abandon(self, pending: PendingRequest) -> None:
         frame = pending.frame
         is_claim = isinstance(frame, protocol.SettleAndClaim) and frame.most > 0
         self.abandoned[pending.n] = getattr(frame, "group", None) if is_claim else None
-        if len(self.abandoned) > _MAX_ABANDONED:
-            del self.abandoned[next(iter(self.abandoned))]
 
     def begin_resend(self) -> None:
         """Start a new connection. Frames queued before `resend` precede the resent requests."""
         self.outbox.clear()
         self._resend_up_to = self._last
+        self._to_resend = [each for n, each in self._pending.items() if n not in self.held]
 
-    def resend(self) -> None:
-        """Queue the requests that were in flight at `begin_resend`, in their original order.
+    def resend(self) -> list[PendingRequest]:
+        """Queue and return the requests that were in flight at `begin_resend`, in order.
 
         Abandoned requests are cancelled first, because a session outlives its connections.
         """
         self.outbox.extend(map(protocol.Cancel, self.abandoned))
-        for pending in self._pending.values():
-            if pending.n > self._resend_up_to:
-                break
+        resent = [pending for pending in self._to_resend if pending.n in self._pending]
+        self._to_resend = []
+        for pending in resent:
             self.outbox.append(pending.frame)
             if pending.cancelled:
                 self.outbox.append(protocol.Cancel(pending.n))
+        return resent
 
     def pop_all(self, *, timed_out: bool = False) -> list[PendingRequest]:
         """Remove and return all requests, except those that wait for a host if `timed_out`."""

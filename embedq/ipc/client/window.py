@@ -9,17 +9,12 @@ from __future__ import annotations
 import math
 from typing import Final
 
-import msgspec
-
 from embedq.ipc import protocol
 
 #: A client stops sending once the host has not read this much.
 WINDOW_BYTES: Final = 32 << 20
 #: Added for each message, because even a small one can occupy a receive buffer of libzmq.
 _MESSAGE_OVERHEAD: Final = 8 << 10
-#: The host has no such method, and refuses it without waiting for a thread or a commit.
-_PING: Final = "ping"
-_NO_ARGUMENTS: Final = msgspec.Raw(msgspec.msgpack.encode([]))
 
 
 class SendWindow:
@@ -58,7 +53,7 @@ class SendWindow:
 
     def add_ping(self, n: int) -> bytes:
         """Count and return a message whose response confirms all earlier ones."""
-        data = protocol.encode([protocol.Call(n, _PING, _NO_ARGUMENTS)])
+        data = protocol.encode([protocol.ping(n)])
         self.add(len(data), n)
         self._ping = n
         return data

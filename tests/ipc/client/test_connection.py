@@ -189,7 +189,8 @@ def test_concurrent_requests_lose_no_wakeups(
             if host.socket.poll(20):
                 host.client, data = host.socket.recv_multipart()
                 requests = protocol.decode_requests(data)
-                host.send(*[protocol.PutResult(each.n, 1) for each in requests])
+                puts = [each for each in requests if isinstance(each, protocol.Put)]
+                host.send(*[protocol.PutResult(each.n, 1) for each in puts])
 
     def request() -> None:
         responses.extend(
