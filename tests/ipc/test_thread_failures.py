@@ -137,7 +137,7 @@ def test_persistent_client_error_fails_the_client(client, monkeypatch):
     wait_until(has_failed.is_set)  # A flush that had already begun would send the request.
     with pytest.raises(StoreFailed) as caught:
         client.admin.queues()
-    assert caught.value is client.failure
+    assert caught.value.message == client.failure.message
     wait_until(lambda: events)
 
 

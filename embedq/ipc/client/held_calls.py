@@ -75,7 +75,7 @@ class HeldCalls:
     def add(self, pending: PendingRequest) -> None:
         """Send or hold a new request."""
         condition = _wait_condition(pending)
-        for queue in _queues_of(pending.frame):
+        for queue in _queues_of(pending.frame) if self.backlogs else ():
             earlier = self.backlogs.get(("queue", queue))
             if earlier is not None and condition != (earlier.target, earlier.size):
                 # This put may complete before the held ones, but must not overtake them.
@@ -171,6 +171,9 @@ def _wait_condition(pending: PendingRequest) -> tuple[_Target, int] | None:
     if isinstance(frame, protocol.SettleAndClaim):
         is_get = frame.most > 0 and not (frame.endings or frame.keep or frame.tails)
         return (("group", frame.group), 0) if is_get else None
+    for queue in pending.into:
+        if queue.policy.max_length is None:
+            return None
     if isinstance(frame, protocol.Put):
         size = len(frame.bodies)
     elif isinstance(frame, protocol.PutRows):
@@ -179,8 +182,7 @@ def _wait_condition(pending: PendingRequest) -> tuple[_Target, int] | None:
         size = len(frame.rows)
     else:
         return None
-    is_bounded = any(queue.policy.max_length is not None for queue in pending.into)
-    return (("queue", frame.queue), size) if is_bounded and size else None
+    return (("queue", frame.queue), size) if pending.into and size else None
 
 
 def _queues_of(frame: protocol.Request) -> list[int]:

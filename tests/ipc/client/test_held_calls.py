@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import closing
 from functools import partial
 from types import SimpleNamespace
 
@@ -18,6 +19,7 @@ from embedq.ipc.client.request_table import PendingRequest, RequestTable
 from embedq.jobs.handle import job_seq
 from embedq.message import Draft
 from tests.ipc.client.connected import Client
+from tests.ipc.hosts import Hosts
 from tests.polling import async_wait_until
 from tests.processes import TIMEOUT_S
 
@@ -213,28 +215,24 @@ def test_only_the_puts_that_were_sent_have_an_unknown_outcome_after_a_stop(clien
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_batches")
 def test_held_puts_survive_a_failover_in_order(location):
-    first, second = Broker(location, role="host"), Broker(location, role="host")
-    engine = RemoteEngine(location, host_timeout=None)
+    def blocked_puts():
+        return len(hosts.engine.queues["full"].blocked_puts)
 
     async def main():
-        with first:
-            first.wait_until_served()
-            engine.open(TIMEOUT_S)
-            queue, group = full_queue(engine)
-            puts = await start_puts(engine, queue, 5 * BATCH)
-            blocked = first.backend.queues["full"].blocked_puts
-            await async_wait_until(lambda: len(blocked) == 2 * BATCH)
-        with second:
-            blocked = second.backend.queues["full"].blocked_puts
-            await async_wait_until(lambda: len(blocked) == 2 * BATCH)
-            bodies = await consume(engine, group, 1 + len(puts))
-            await asyncio.gather(*puts)
+        queue, group = full_queue(engine)
+        puts = await start_puts(engine, queue, 5 * BATCH)
+        await async_wait_until(lambda: blocked_puts() == 2 * BATCH)
+        hosts.open()
+        await async_wait_until(lambda: blocked_puts() == 2 * BATCH)
+        bodies = await consume(engine, group, 1 + len(puts))
+        await asyncio.gather(*puts)
         assert bodies == [b"first", *map(body, range(len(puts)))]
 
-    try:
+    hosts = Hosts(location)
+    hosts.open()
+    with closing(hosts), closing(RemoteEngine(location, host_timeout=None)) as engine:
+        engine.open(TIMEOUT_S)
         run(main())
-    finally:
-        engine.close()
 
 
 def random_frame(rng, n):
