@@ -65,7 +65,7 @@ def wait_until_idle(client):
     connection = client.engine._connection
     if client.host.route == "socket":
         wait_until(lambda: not connection._call_sockets.left and open_socket(client))
-    wait_until(lambda: not connection._requests.outbox)
+    wait_until(lambda: connection._wakeup.send() or not connection._requests.outbox)
 
 
 def stored_bodies(client):
