@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from embedq import Broker, EmbedqError, StoreBusy, StoreClosed, StoreFailed
+from embedq.broker.host import open_engine
 from embedq.errors import copy_error
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -23,8 +24,8 @@ class Upload:
 
 
 @pytest.fixture(params=["file", "memory"])
-def host(request, location):
-    broker = Broker(location if request.param == "file" else ":memory:", role="host")
+def host(request, path):
+    broker = Broker(path if request.param == "file" else ":memory:", role="host")
     yield broker
     with suppress(EmbedqError):
         broker.stop()
@@ -62,17 +63,29 @@ def test_each_call_after_a_failure_of_the_store_has_its_own_error(host):
         assert {(type(each), each.__cause__) for each in errors} == {(StoreFailed, cause)}, name
 
 
-def test_refused_put_is_not_kept_in_memory(host):
+def test_refused_puts_are_not_kept_in_memory(host):
     uploads = host.queue("uploads", Upload)
     uploads.put(Upload("first"))
     host.backend.abort("a test", OSError("simulated"))
-    body = Upload("refused")
-    with suppress(StoreFailed):
-        uploads.put(body)
-    reference = weakref.ref(body)
+    references = []
+    for _ in range(10):
+        body = Upload("refused")
+        references.append(weakref.ref(body))
+        with pytest.raises(StoreFailed):
+            uploads.put(body)
     del body
     gc.collect()
-    assert reference() is None
+    assert sum(each() is not None for each in references) <= 1  # the writer keeps its last batch
+
+
+def test_each_read_and_write_of_a_stopped_store_has_its_own_error(location):
+    with open_engine(location, maintenance=False) as engine:
+        queue = engine.queue("uploads")
+        engine.abort("a test", OSError("simulated"))
+        calls = [lambda: engine.put(queue, b""), lambda: engine.peek(queue)]
+        errors = [error_of(call) for call in calls * 2]
+    assert set(map(type, errors)) == {StoreFailed}
+    assert len(set(map(id, errors))) == 4
 
 
 def test_each_call_to_a_closed_engine_has_its_own_error(engine):

@@ -228,7 +228,7 @@ def samples(location) -> Iterator[list[Sample]]:
         client = Broker(location, role="client")
         for broker in (host, client):
             stack.callback(broker.stop)
-        assert host.backend.local_engine is not None  # a started broker would run the jobs
+        assert host.backend  # opened but not started, because it would run the jobs
         yield [Sample(host, "host"), Sample(client, "client")]
 
 

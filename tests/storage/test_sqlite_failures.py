@@ -61,7 +61,8 @@ def test_io_error_stops_the_store(
     ):
         with pytest.raises(expected) as later:
             act()
-        assert later.value is first.value
+        assert later.value is not first.value
+        assert str(later.value) == str(first.value)
     assert not store.checkpoint()
     store.compact(10)
     store.check_health()
