@@ -57,6 +57,16 @@ def test_largest_message_may_have_headers(broker: Broker) -> None:
     assert orders.stats().stored == 2
 
 
+@pytest.mark.slow
+def test_largest_batch_may_have_the_longest_keys(path) -> None:
+    limits = Limits(body_bytes=1 << 20, batch_bytes=1 << 20)
+    keys = [f"{number:0{limits.key_bytes}}" for number in range(limits.batch_messages)]
+    with Broker(path, limits=limits), Broker(path, role="client", limits=limits) as client:
+        job = client.job(name="job")(lambda: None)
+        calls = [job.using(ordering_key=key, dedup_key=key, delay="1h").call() for key in keys]
+        assert len(client.jobs.enqueue_many(calls)) == len(keys)
+
+
 def test_backfill_counts_the_headers_of_its_calls(broker: Broker) -> None:
     job = broker.job(name="report")(lambda: None).using(headers=HEADERS)
     broker.jobs.set_schedule("daily", job, every="1d")

@@ -282,7 +282,7 @@ def test_values_are_normalized_and_not_refused(samples: list[Sample]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["host", "client"])
 def test_reasons_may_exceed_the_size_of_a_request(path, role: str) -> None:
-    limits = Limits(body_bytes=MIB, batch_bytes=MIB)
+    limits = Limits(body_bytes=MIB, batch_bytes=MIB, batch_messages=100)
     with Broker(path, limits=limits) as host, Broker(path, role="client", limits=limits) as client:
         queue = (host if role == "host" else client).queue("orders")
         queue.put_many(range(8))

@@ -83,7 +83,7 @@ class ScriptedHost:
             "pid": 1,
             "key": bytes(16),
             "now_ms": 0,
-            "max_bytes": protocol.request_limit(LIMITS.batch_bytes),
+            "max_bytes": protocol.request_limit(LIMITS),
             "epoch_id": self.epoch,
         }
         self.send(protocol.Welcome(**(known | fields)))

@@ -31,7 +31,7 @@ from tests.routes import DATABASE, every_connection, every_store_and_route
 
 pytestmark = pytest.mark.slow
 
-LOW = Limits(body_bytes=MIB, batch_bytes=MIB)
+LOW = Limits(body_bytes=MIB, batch_bytes=MIB, batch_messages=100)
 #: More than a process with the limits `LOW` accepts in one message.
 LARGE = 6 * MIB
 every_route = pytest.mark.parametrize("route", ["socket", "tcp", DATABASE], indirect=True)

@@ -236,7 +236,7 @@ class SessionManager:
             now_ms=engine.now_ms(),
             tokens=tokens,
             marks=session.slots,
-            max_bytes=protocol.request_limit(engine.limits.batch_bytes),
+            max_bytes=protocol.request_limit(engine.limits),
             epoch_id=engine.store.epoch_starts[-1].id,
             replaced_after=self._replaced_after(hello.known),
             address=session.address or b"",

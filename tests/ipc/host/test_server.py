@@ -377,7 +377,7 @@ def test_malformed_message_ends_only_its_session(host: Host) -> None:
 def test_oversized_message_closes_only_its_connection(host: Host) -> None:
     good, bad = host.peer(), host.peer(hello=False)
     bad.hello()
-    bad.send_bytes(bytes(host.engine.limits.batch_bytes + protocol.OVERHEAD + 1))
+    bad.send_bytes(bytes(protocol.request_limit(host.engine.limits) + 1))
     wait_until(lambda: host.server.stats.sessions == 1)
     good.put(host.queue_id, b"still served")
 
