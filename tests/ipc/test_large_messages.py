@@ -166,6 +166,7 @@ def test_slow_transfer_does_not_count_as_a_blocked_handler(tmp_path, large):
         Broker(tmp_path / "q.db", endpoint=f"tcp://127.0.0.1:{port}", keys=folder) as host,
         slow_link(port, bytes_per_s) as near,
     ):
+        host.wait_until_served()
         worker = Broker(f"tcp://127.0.0.1:{near}", keys=folder / "client.secret")
         options = {"name": "render", "timeout": timeout_s, "retry": RetryPolicy(max_attempts=1)}
         worker.job(lambda _: result, **options)
