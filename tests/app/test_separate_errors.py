@@ -115,7 +115,7 @@ def test_each_caller_of_a_failed_commit_has_its_own_error(engine, monkeypatch, e
         threads.submit(hold_lock)
         assert is_held.wait(TIMEOUT_S)
         puts = [threads.submit(engine.put, queue, b"") for _ in range(3)]
-        wait_until(lambda: writer._tasks.qsize() >= 2)
+        wait_until(lambda: len(writer._tasks) >= 2)
         release.set()
         errors = [put.exception(TIMEOUT_S) for put in puts]
     assert set(map(type, errors)) == {error_class}

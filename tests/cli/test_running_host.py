@@ -137,7 +137,7 @@ def test_commands_leave_no_session_files(embedq, app):
         embedq.ok("put", "orders", "x")
         embedq.ok("get", "orders")
     folder = Path(f"{embedq.db}.ipc")
-    host_files = {".sock", ".recalls"}
+    host_files = {".sock", ".call", ".recalls"}
     assert [entry.name for entry in folder.iterdir() if entry.suffix not in host_files] == []
 
 

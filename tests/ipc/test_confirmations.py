@@ -67,7 +67,7 @@ def test_puts_to_a_bounded_queue_save_their_results_once_per_commit(host, saves)
     puts = [protocol.Put(peer.n(), queue.id, 0, [b"x"]) for _ in range(50)]
     with host.engine.writer.lock:
         peer.send(*puts)
-        wait_until(lambda: host.engine.writer._tasks.qsize() >= len(puts) - 1)
+        wait_until(lambda: len(host.engine.writer._tasks) >= len(puts) - 1)
     results = [peer.response_to(put.n) for put in puts]
     assert len(saves) <= 2
     assert saves[-1] == len(puts) + 1
