@@ -2,17 +2,21 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Final
 
 import msgspec
 
 from embedq.errors import InvalidName, InvalidOption, LimitExceeded
-from embedq.limits import LIMITS, Limits
+from embedq.limits import KIB, LIMITS, Limits
 from embedq.names import check_header_name, plain_str
 
 #: Decodes the stored form of headers.
 decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 #: HTTP headers that zbus does not store, in lowercase.
 CREDENTIAL_HEADERS = frozenset({"authorization", "cookie", "proxy-authorization"})
+#: The header bytes of each message that do not count toward `batch_bytes`. A caller that fills a
+#: batch cannot know the size of the headers that embedq adds, such as the trace context.
+UNCOUNTED_HEADER_BYTES: Final = KIB
 
 
 def without_credentials(headers: Mapping[str, str]) -> dict[str, str]:
@@ -48,12 +52,13 @@ def checked_headers(headers: object, limits: Limits) -> dict[str, str] | None:
     return checked or None
 
 
-def headers_size(headers: Mapping[str, str] | None) -> int:
-    """Return the bytes of UTF-8 in the names and values of headers."""
+def counted_header_bytes(headers: Mapping[str, str] | None) -> int:
+    """Return how many bytes of a message's header names and values count toward `batch_bytes`."""
     if not headers:
         return 0
     text = "".join(headers) + "".join(headers.values())
-    return len(text) if text.isascii() else len(text.encode(errors="surrogatepass"))
+    size = len(text) if text.isascii() else len(text.encode(errors="surrogatepass"))
+    return max(0, size - UNCOUNTED_HEADER_BYTES)
 
 
 def _are_short_ascii(headers: dict[str, str], limits: Limits) -> bool:

@@ -78,7 +78,7 @@ class Limits(_RecordsArguments):
 
     #: messages: One `put_many`, `get_many` or batch settlement, which is one transaction.
     batch_messages: int = 10_000
-    #: bytes: All bodies and headers of one batch. This keeps it well below the WAL limit.
+    #: bytes: A batch's bodies, and headers beyond 1 KiB per message. This limits WAL growth.
     batch_bytes: int = 64 * MIB
 
     # Leases and attempts

@@ -9,7 +9,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import LimitExceeded, invalid_value
-from embedq.headers import headers_size
+from embedq.headers import counted_header_bytes
 from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft
 from embedq.storage.rows import Row
@@ -77,7 +77,7 @@ def check_drafts(queue: Named, drafts: Sequence[Draft], limits: Limits) -> None:
         if size > limits.body_bytes or size > limits.batch_bytes:
             check_batch(queue, [size], limits)
         return
-    headers = sum([headers_size(draft.headers) for draft in drafts if draft.headers])
+    headers = sum([counted_header_bytes(draft.headers) for draft in drafts if draft.headers])
     check_batch(queue, [len(draft.body) for draft in drafts], limits, headers)
 
 

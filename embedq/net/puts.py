@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol
 
 from embedq.broker.backend import Backend, QueueHandle, waits_for_host
 from embedq.errors import EmbedqError, QueueFull
-from embedq.headers import headers_size
+from embedq.headers import counted_header_bytes
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import Pacer, ReadyGroups
@@ -328,7 +328,7 @@ def _next_batch(puts: Sequence[_Put], limit: int, max_bytes: int) -> Sequence[_P
     """Return the leading puts that fit in one commit, at least one."""
     size = 0
     for count, put in enumerate(puts[:limit], 1):
-        size += len(put[0].body) + headers_size(put[0].headers)
+        size += len(put[0].body) + counted_header_bytes(put[0].headers)
         if size >= max_bytes:
             return puts[:count]
     return puts[:limit]

@@ -1,7 +1,8 @@
-"""Headers count toward `batch_bytes`, in a host and in a client."""
+"""Large headers count toward `batch_bytes`, in a host and in a client."""
 
 import asyncio
 from collections.abc import Iterator
+from contextvars import ContextVar
 
 import pytest
 
@@ -12,8 +13,8 @@ from embedq.message import Draft
 from embedq.net.puts import _next_batch
 
 LIMITS = Limits(body_bytes=10_000, batch_bytes=10_000)
-#: A header of 1,000 bytes.
-HEADERS = {"é": "é" * 499}
+#: A header of 2,024 bytes, of which 1,000 count.
+HEADERS = {"é": "é" * 1_011}
 
 
 @pytest.fixture(params=["host", "client"])
@@ -50,6 +51,17 @@ def test_each_kind_of_batch_counts_its_headers(broker: Broker) -> None:
     assert len(orders.put_many([b""] * 10, headers=HEADERS)) == 10
 
 
+def test_full_batch_has_space_for_the_headers_that_the_broker_adds(broker: Broker) -> None:
+    request_id = ContextVar("request_id")
+    broker.propagate(request_id)
+    request_id.set("a" * 36)
+    orders = broker.queue("orders")
+    orders.put_many([bytes(LIMITS.batch_bytes // 2)] * 2)
+    assert [each.headers for each in orders.peek()] == [
+        {"embedq-context-request_id": "a" * 36}
+    ] * 2
+
+
 def test_largest_message_may_have_headers(broker: Broker) -> None:
     orders = broker.queue("orders")
     orders.put(bytes(LIMITS.body_bytes), headers=HEADERS)
@@ -58,11 +70,11 @@ def test_largest_message_may_have_headers(broker: Broker) -> None:
 
 
 @pytest.mark.slow
-def test_largest_batch_may_have_the_longest_keys(path) -> None:
+def test_largest_batch_may_have_the_longest_keys_and_uncounted_headers(path) -> None:
     limits = Limits(body_bytes=1 << 20, batch_bytes=1 << 20)
     keys = [f"{number:0{limits.key_bytes}}" for number in range(limits.batch_messages)]
     with Broker(path, limits=limits), Broker(path, role="client", limits=limits) as client:
-        job = client.job(name="job")(lambda: None)
+        job = client.job(name="job")(lambda: None).using(headers={"a": "b" * 1_023})
         calls = [job.using(ordering_key=key, dedup_key=key, delay="1h").call() for key in keys]
         assert len(client.jobs.enqueue_many(calls)) == len(keys)
 

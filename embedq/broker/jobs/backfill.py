@@ -13,7 +13,7 @@ from embedq.broker.jobs.timetable import Timetable
 from embedq.broker.put import PutRequest, needs_recount, queue_full
 from embedq.broker.registry import declare_queue
 from embedq.errors import InvalidOption, LimitExceeded
-from embedq.headers import headers_size
+from embedq.headers import counted_header_bytes
 from embedq.storage.ops import MarkJobQueue
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def backfill_ticks(
     ticks = list(islice(timetable.between(start, end), limits.batch_messages + 1))
     if len(ticks) > limits.batch_messages:
         raise _too_large(record.name, "batch_messages", limits.batch_messages)
-    size = len(definition.message.body) + headers_size(definition.message.headers)
+    size = len(definition.message.body) + counted_header_bytes(definition.message.headers)
     if len(ticks) * size > limits.batch_bytes:
         raise _too_large(record.name, "batch_bytes", limits.batch_bytes)
     return ticks

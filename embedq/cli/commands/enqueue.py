@@ -31,7 +31,7 @@ from embedq.cli.put_options import (
 from embedq.cli.spool import Spool
 from embedq.cli.values import UserPath
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, short_repr
-from embedq.headers import headers_size
+from embedq.headers import counted_header_bytes
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name
@@ -147,7 +147,7 @@ class _Producer:
         self._options = options
         self.name = name
         self.queue = queue
-        self.header_bytes = headers_size(options["headers"])
+        self.header_bytes = counted_header_bytes(options["headers"])
 
     def store(self, batches: Iterable[list[bytes]]) -> Iterator[Receipt]:
         """Commit each batch."""
