@@ -156,10 +156,11 @@ def too_long(name: str, number: int) -> LimitExceeded:
     )
 
 
-def batched(lines: Iterable[Line | None]) -> Iterator[Batch]:
+def batched(lines: Iterable[Line | None], header_bytes: int = 0) -> Iterator[Batch]:
     """Group lines into batches. None ends the current batch, even if it is empty.
 
     After Ctrl-C or SIGTERM, the last batch is still yielded, because a pipe cannot be read again.
+    `header_bytes` is added to the size of each line.
     """
     batch: list[Line] = []
     size = 0
@@ -167,7 +168,7 @@ def batched(lines: Iterable[Line | None]) -> Iterator[Batch]:
         for line in lines:
             if line is not None:
                 batch.append(line)
-                size += len(line[1])
+                size += len(line[1]) + header_bytes
             if line is None or len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
                 full, batch, size = batch, [], 0
                 yield Batch(full, idle=line is None)

@@ -31,6 +31,7 @@ from embedq.cli.spool import Spool
 from embedq.cli.values import UserPath
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, LimitExceeded, short_repr
+from embedq.headers import counted_header_bytes
 from embedq.limits import LIMITS
 from embedq.names import check_queue_name
 from embedq.payload import BYTES, JSON, TEXT, decode
@@ -274,6 +275,7 @@ class _Importer:
         self._common = common
         self._queue = queue
         self._options = options
+        self._header_bytes = counted_header_bytes(options.get("headers"))
         self._stored = 0
         self._last_line = 0
 
@@ -284,7 +286,7 @@ class _Importer:
         def batches() -> Iterator[Batch]:
             nonlocal skipped
             source.check_text()
-            for batch in batched(source.lines()):
+            for batch in batched(source.lines(), self._header_bytes):
                 lines = batch.lines
                 if not keep_empty and kind != BYTES:
                     lines = [each for each in lines if each[1].strip()]
@@ -340,7 +342,7 @@ class _Importer:
                 raise
             for text in reader.notes():
                 output.warn(text)
-            self._put_batches(batched(spool), JSON, spool.count)
+            self._put_batches(batched(spool, self._header_bytes), JSON, spool.count)
         if flags := reader.suggested_types():
             self._note(f"hint: values are put as strings; for numbers, use {flags}")
 
