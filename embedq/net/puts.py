@@ -55,7 +55,7 @@ class PutBatcher:
         self._loop = loop
         self._names = names
         self._max_messages = backend.limits.batch_messages
-        self._max_bytes = backend.limits.group_max_bytes
+        self._max_bytes = min(backend.limits.group_max_bytes, backend.limits.batch_bytes)
         self._buffered: dict[QueueHandle, list[_Put]] = {}
         self._tasks: set[asyncio.Future[Any]] = set()
         self._backlogs: dict[Producer, dict[QueueHandle, _Backlog]] = {}
@@ -327,9 +327,9 @@ def _drops(queue: QueueHandle) -> bool:
 def _next_batch(puts: Sequence[_Put], limit: int, max_bytes: int) -> Sequence[_Put]:
     """Return the leading puts that fit in one commit, at least one."""
     size = 0
-    for count, put in enumerate(puts[:limit], 1):
+    for count, put in enumerate(puts[:limit]):
         size += len(put[0].body) + counted_header_bytes(put[0].headers)
-        if size >= max_bytes:
+        if count and size > max_bytes:
             return puts[:count]
     return puts[:limit]
 
