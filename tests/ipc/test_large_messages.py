@@ -112,7 +112,8 @@ def call(client, method, *, sends=0, receives=0):
 @pytest.mark.parametrize("method", ["queues", "redrive"], ids=["idempotent", "non-idempotent"])
 def test_large_result_arrives_and_large_request_is_refused(connect, method):
     client = connect()
-    with pytest.raises(LimitExceeded, match=r"has 6,291,\d+ bytes.* at most 5,242,880"):
+    limit = client._connection.welcome.max_bytes
+    with pytest.raises(LimitExceeded, match=rf"has 6,291,\d+ bytes.* at most {limit:,}"):
         call(client, method, sends=LARGE)
     assert call(client, method, receives=LARGE) == LARGE
     assert client.handshakes == 1
