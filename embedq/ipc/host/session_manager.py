@@ -7,6 +7,7 @@ import logging
 import math
 import os
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -360,8 +361,25 @@ class SessionManager:
         if pidfd is not None:
             self._loop.remove_reader(pidfd)  # a pidfd stays readable
         # A forked child of the client may keep the connection open.
-        wait = _DRAIN_S if session.address is None else _LINGER_S
-        self._loop.call_later(wait, self._on_client_exit, session)
+        wait = 0 if session.address is None else _LINGER_S
+        self._loop.call_later(wait, self._on_client_exit_when_read, session)
+
+    def _on_client_exit_when_read(self, session: Session) -> None:
+        self._call_when_read(session, partial(self._on_client_exit, session))
+
+    def _call_when_read(self, session: Session, callback: Callable[[], object]) -> None:
+        """Call `callback` once no message of a client has been processed for `_DRAIN_S`.
+
+        After a stall of the host, the client's last messages can take much longer than that.
+        """
+
+        def check(received: int) -> None:
+            if session.received_messages <= received:  # a reconnect resets the count
+                callback()
+            else:
+                self._call_when_read(session, callback)
+
+        self._loop.call_later(_DRAIN_S, check, session.received_messages)
 
     def _is_dead(self, session: Session) -> bool:
         pidfd = self._pidfds.get(session)
@@ -379,7 +397,7 @@ class SessionManager:
         self.opening.pop(address, None)
         if (session := self.by_address.get(address)) is not None:
             session.connection_closed = True
-        self._loop.call_later(_DRAIN_S, self._disconnected, address)
+            self._call_when_read(session, partial(self._disconnected, address))
 
     def _disconnected(self, address: bytes) -> None:
         session = self.by_address.pop(address, None)
@@ -407,7 +425,7 @@ class SessionManager:
         self.cleanup.add_report(report)
         session = self.by_token.get(report.session)
         if session is not None:
-            self._loop.call_later(_LINGER_S, self._on_client_exit, session)
+            self._loop.call_later(_LINGER_S, self._on_client_exit_when_read, session)
 
     def _end_if_closed(self, session: Session) -> None:
         """End the session of a client that has closed without reaching this host.

@@ -41,6 +41,8 @@ class UnixConnection:
         self.fd = sock.fileno()
         self.address = address
         self.has_input = False
+        #: The number of complete messages so far.
+        self.received = 0
         #: The time without input, as counted by the router.
         self.silent_s = 0.0
         #: The longest silence that the client's heartbeats allow, or 0 if there is no limit.
@@ -64,6 +66,7 @@ class UnixConnection:
                 if not flags & zmtp.MORE:
                     messages.append(self._parts)
                     self._parts = []
+                    self.received += 1
             elif (ttl_s := zmtp.ping_ttl_s(body)) is not None:
                 self.ttl_s = ttl_s
                 self.send_heartbeat(zmtp.PONG)

@@ -14,12 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from embedq.ipc import beacon, zmtp
+from embedq.ipc import beacon, unread, zmtp
 from embedq.ipc.host.monitor import MonitorEvent
 from embedq.ipc.host.unix_connection import Part, UnixConnection
 from embedq.ipc.protocol import ProtocolError
 from embedq.ipc.routes import SOCKET
-from embedq.ipc.runtime_dir import socket_of
+from embedq.ipc.runtime_dir import socket_of, unread_path
 from embedq.platform.endpoint import is_allowed, listen
 from embedq.platform.sockets import READABLE, WRITABLE, new_poller
 from embedq.storage.disk import descriptors
@@ -62,6 +62,7 @@ class UnixRouter:
         self._heartbeat_s = heartbeat_s
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
+        self._endpoint = ""
         self._listener: socket.socket | None = None
         self._beacon: beacon.Beacon | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -81,6 +82,7 @@ class UnixRouter:
 
     def open(self, endpoint: str, read: _OnReadable, read_monitor: _OnReadable) -> None:
         """Listen and register the read callbacks. Raises the errors of `Beacon`."""
+        self._endpoint = endpoint
         self._read = read
         self._read_monitor = read_monitor
         on_fork(self)
@@ -142,6 +144,7 @@ class UnixRouter:
             data = self._buffer[:0]
         if not data:
             self._disconnect(connection)
+            self._read_file_of(connection)
             return False
         if not connection.has_input:
             if bytes(data) == beacon.REQUEST and self._beacon is not None:
@@ -159,6 +162,13 @@ class UnixRouter:
             self._inbox.append((connection.address, parts))
             self.schedule_read()
         return True
+
+    def _read_file_of(self, connection: UnixConnection) -> None:
+        """Continue a closed connection with the messages that its client has left in a file."""
+        path = unread_path(self._endpoint, connection.address)
+        for message in unread.take(path, connection.received) if connection.received else ():
+            self._inbox.append((connection.address, [Part(message, connection.fd)]))
+            self.schedule_read()
 
     def _disconnect(self, connection: UnixConnection) -> None:
         del self._by_address[connection.address]

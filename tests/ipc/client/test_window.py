@@ -196,15 +196,16 @@ def test_unread_bytes_stay_bounded_and_the_window_always_reopens(seed):
     """The simulated host reads in order, and responds to some requests late or never."""
     rng = random.Random(seed)
     tested = SendWindow()
+    messages = [bytes(size) for size in (10, 10_000, WINDOW // 4, 2 * WINDOW)]
     unread, unanswered, pings = [], [], set()
     for n in range(1, 5_000):
         if rng.random() < 0.5:
             if not tested.is_full:
                 assert sum(size for size, _ in unread) < WINDOW
-                size = rng.choice([10, 10_000, WINDOW // 4, 2 * WINDOW])
+                data = rng.choice(messages)
                 number = rng.choice([n, n, None])
-                tested.add(size, number)
-                unread.append((size, number))
+                tested.add(data, number)
+                unread.append((len(data), number))
             elif tested.needs_ping:
                 unread.append((len(tested.add_ping(n)), n))
                 pings.add(n)
