@@ -7,7 +7,9 @@ from contextlib import contextmanager
 import pytest
 
 from embedq.broker.dispositions import ACK
+from embedq.ipc import beacon, zmtp
 from embedq.ipc.client.dealer import DealerSocket
+from embedq.ipc.host import unix_router
 from embedq.ipc.runtime_dir import (
     endpoint_of,
     remove_stale_files,
@@ -15,6 +17,7 @@ from embedq.ipc.runtime_dir import (
     socket_path,
     unread_path,
 )
+from embedq.platform.endpoint import connect
 from tests.ipc.client.connected import Client
 from tests.platforms import needs
 from tests.polling import wait_until
@@ -107,3 +110,20 @@ def test_next_host_removes_an_unread_file(tmp_path):
     old.touch()
     current.touch()
     assert remove_stale_files(tmp_path, 1) == [old]
+
+
+@socket_only
+@pytest.mark.parametrize("first_bytes", [beacon.REQUEST, zmtp.HANDSHAKE[:10]], ids=len)
+def test_abandoned_attempts_to_connect_are_discarded_together(host, monkeypatch, first_bytes):
+    """They accumulate during a suspension, and precede the clients that must reconnect in time."""
+    checks = []
+    check = unix_router.descriptors.check
+    with stalled(host):
+        for _ in range(50):
+            with connect(socket_of(host.server.endpoint), TIMEOUT_S) as abandoned:
+                abandoned.send(first_bytes)
+        monkeypatch.setattr(
+            unix_router.descriptors, "check", lambda count: checks.append(check(count))
+        )
+    host.peer()
+    assert len(checks) <= 2

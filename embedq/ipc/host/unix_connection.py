@@ -53,7 +53,6 @@ class UnixConnection:
         self._decoder = zmtp.FrameDecoder(max_bytes)
         self._parts: list[Part] = []
         self._loop = asyncio.get_running_loop()
-        self._write(zmtp.HANDSHAKE)
 
     def decode(self, data: memoryview) -> list[list[Part]]:
         """Return the messages that `data` completes. Raises ProtocolError."""

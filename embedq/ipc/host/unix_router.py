@@ -20,7 +20,7 @@ from embedq.ipc.host.unix_connection import Part, UnixConnection
 from embedq.ipc.protocol import ProtocolError
 from embedq.ipc.routes import SOCKET
 from embedq.ipc.runtime_dir import socket_of, unread_path
-from embedq.platform.endpoint import is_allowed, listen
+from embedq.platform.endpoint import NO_SIGPIPE, is_allowed, listen
 from embedq.platform.sockets import READABLE, WRITABLE, new_poller
 from embedq.storage.disk import descriptors
 from embedq.support.fork import on_fork
@@ -32,6 +32,8 @@ _log = logging.getLogger("embedq.ipc")
 
 #: With fewer free descriptors than this, new clients wait, so that the store can open its files.
 _RESERVED_DESCRIPTORS: Final = 12
+#: Limit on the connections that one iteration of the event loop discards.
+_MAX_ACCEPTS: Final = 4_096
 _TICK_S: Final = 0.25
 _READ_BYTES: Final = 256 << 10
 #: Time allowed for sending queued messages when the router is closed.
@@ -105,9 +107,20 @@ class UnixRouter:
             self._listener = None
 
     def _accept(self, listener: socket.socket) -> None:
+        """Accept one client, and handle the connections before it that need no descriptor.
+
+        A suspended host finds many abandoned attempts, behind which its clients must reconnect.
+        """
         try:
             descriptors.check(_RESERVED_DESCRIPTORS)
-            sock = listener.accept()[0]
+            for _ in range(_MAX_ACCEPTS):
+                sock = listener.accept()[0]
+                self._cannot_accept = False
+                if self._greet(sock):
+                    break
+                sock.close()
+            else:
+                return
         except (BlockingIOError, ConnectionAbortedError):
             return
         except OSError as error:
@@ -121,11 +134,6 @@ class UnixRouter:
                     descriptors.HINT,
                 )
             return
-        self._cannot_accept = False
-        if not is_allowed(sock):
-            sock.close()
-            return
-        sock.setblocking(False)
         # The form of a routing ID that libzmq generates; see `connected_before`.
         address = self.prefix + b"\0" + (next(self._numbers) % (1 << 32)).to_bytes(4)
         connection = UnixConnection(sock, address, self._max_bytes, self.schedule_read)
@@ -133,6 +141,24 @@ class UnixRouter:
         self._by_fd[connection.fd] = connection
         self._poller.register(connection.fd, READABLE)
         self._loop.add_reader(connection.fd, self._read_from, connection)
+
+    def _greet(self, sock: socket.socket) -> bool:
+        """Send the handshake, and return whether the connection must stay open."""
+        if not is_allowed(sock):
+            return False
+        try:
+            sock.setblocking(False)
+            sock.send(zmtp.HANDSHAKE, NO_SIGPIPE)  # an empty buffer accepts all of it
+            if sock.recv(len(beacon.REQUEST), socket.MSG_PEEK) != beacon.REQUEST:
+                return True
+            sock.recv(len(beacon.REQUEST))  # unread input would reset the connection
+        except BlockingIOError:
+            return True
+        except OSError:  # the client has stopped waiting
+            return False
+        if self._beacon is not None:
+            self._beacon.share(sock)
+        return False
 
     def _read_from(self, connection: UnixConnection) -> bool:
         """Read once, and return whether the connection may have further input."""
