@@ -127,3 +127,11 @@ def test_abandoned_attempts_to_connect_are_discarded_together(host, monkeypatch,
         )
     host.peer()
     assert len(checks) <= 2
+
+
+@socket_only
+def test_stopping_host_removes_the_unread_file_of_an_open_connection(host, client):
+    path = unread_path(host.server.endpoint, client.engine._connection.welcome.address)
+    path.touch()
+    host.server.stop()
+    assert not path.exists()
