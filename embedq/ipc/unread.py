@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import msgspec
+
+from embedq.errors import StoreFailed
+from embedq.ipc import runtime_dir
 
 
 def write(path: Path, sent: int, messages: Sequence[bytes]) -> None:
@@ -20,15 +24,21 @@ def write(path: Path, sent: int, messages: Sequence[bytes]) -> None:
         with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
             file.write(msgspec.msgpack.encode((sent, messages)))
     except OSError:
-        path.unlink(missing_ok=True)
+        discard(path)
         raise
+
+
+def discard(path: Path) -> None:
+    """Remove the file if it exists. If that fails, the next host removes it."""
+    with suppress(StoreFailed):
+        runtime_dir.remove(path)
 
 
 def take(path: Path, received: int) -> list[bytes]:
     """Remove the file, and return the messages that follow the first `received` ones."""
     try:
         data = path.read_bytes()
-        path.unlink()
+        discard(path)
         sent, messages = msgspec.msgpack.decode(data, type=tuple[int, list[bytes]])
     except (OSError, msgspec.DecodeError):  # there is usually no file
         return []

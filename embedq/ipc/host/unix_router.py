@@ -12,7 +12,6 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from embedq.ipc import beacon, unread, zmtp
@@ -275,8 +274,7 @@ class UnixRouter:
         self._read_monitor = lambda _: None
         for connection in list(self._by_fd.values()):
             self._disconnect(connection)
-            with suppress(OSError):
-                unread_path(self._endpoint, connection.address).unlink()
+            unread.discard(unread_path(self._endpoint, connection.address))
         self._events.clear()
         if self._beacon is not None:
             self._beacon.close()
