@@ -145,11 +145,22 @@ class RequestTable:
 
     def add(self, pending: PendingRequest) -> None:
         """Queue or hold a request. It must have the most recently issued number."""
-        self._pending[pending.n] = pending
-        if self.held.backlogs or len(self._pending) > held_calls.BATCH_CALLS:
-            self.held.add(pending)
-        else:
+        if self.held.backlogs or len(self._pending) >= held_calls.BATCH_CALLS:
+            self._queue_or_hold(pending)
+        else:  # without a call in between, so that it cannot be interrupted
+            self._pending[pending.n] = pending
             self.outbox.append(pending.frame)
+
+    def _queue_or_hold(self, pending: PendingRequest) -> None:
+        """Like `add`. A request that is interrupted before it is queued or held is forgotten."""
+        try:
+            self._pending[pending.n] = pending
+            self.held.add(pending)
+        except BaseException:
+            is_queued = bool(self.outbox) and self.outbox[-1] is pending.frame
+            if not is_queued and pending.n not in self.held:
+                self.pop(pending.n)
+            raise
 
     def _queue(self, pending: PendingRequest) -> None:
         self.outbox.append(pending.frame)
