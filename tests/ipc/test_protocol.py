@@ -75,6 +75,7 @@ RESPONSES: list[protocol.AnyResponse] = [
     protocol.Shutdown("why"),
     protocol.Permits(9, 1),
     protocol.ReportWanted(8, [7]),
+    protocol.ShortOfDescriptors(),
     protocol.Refused("code", "message", [1]),
 ]
 

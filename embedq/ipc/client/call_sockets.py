@@ -157,16 +157,23 @@ class CallSockets:
             self._open.discard(each)
             del self.left[each]
 
+    def close_idle(self) -> None:
+        """Close the idle sockets. Requires the lock."""
+        while self.idle:
+            each = self.idle.pop()
+            each.socket.close()
+            self._open.discard(each)
+
     def close(self) -> None:
         """Close the unused sockets. Callers close theirs after this wakes them. Needs the lock."""
         self.is_closed, self._path = True, None
+        self.close_idle()
         for each in self._open:
-            if each in self.idle or each in self.left or each is self._opening:
+            if each in self.left or each is self._opening:
                 each.socket.close()
             else:
                 with suppress(OSError):
                     each.socket.shutdown(socket.SHUT_RDWR)
-        self.idle.clear()
         self._opening = None
 
     def close_inherited(self) -> None:

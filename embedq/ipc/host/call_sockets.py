@@ -18,6 +18,8 @@ from embedq.ipc.host.leader import Caller
 from embedq.platform.endpoint import NO_SIGPIPE, is_allowed
 from embedq.platform.open_files import open_file_limits
 from embedq.platform.sockets import READABLE, new_packet_socket, new_poll_set
+from embedq.platform.standard_descriptors import reserve_standard_descriptors
+from embedq.storage.disk import descriptors
 from embedq.support.fork import on_fork
 
 if TYPE_CHECKING:
@@ -107,6 +109,13 @@ class CallListener:
         else:
             self._loop.add_reader(listener.fileno(), self._accept, listener)
 
+    def excess_sessions(self) -> set[Session]:
+        """Return the sessions that have sockets, if new clients need those descriptors."""
+        if not self._sockets or descriptors.are_free(protocol.REQUIRED_DESCRIPTORS):
+            return set()
+        addresses = {each.address for each in self._sockets.values()}
+        return {self._sessions[each] for each in addresses if each in self._sessions}
+
     def _stop_listening(self) -> None:
         if self._listener is not None:
             self._loop.remove_reader(self._listener.fileno())
@@ -117,6 +126,7 @@ class CallListener:
 
     def _accept(self, listener: socket.socket) -> None:
         assert self._poll_set is not None  # noqa: S101
+        reserve_standard_descriptors()
         try:
             connection, _ = listener.accept()
         except BlockingIOError:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.types import Poller, PollSet, TcpTraffic
 
 assert sys.platform != "win32"  # noqa: S101
@@ -68,6 +69,7 @@ def new_packet_socket() -> socket.socket:
     """
     if not hasattr(select, "epoll"):
         raise OSError(errno.EPROTONOSUPPORT, "packet sockets need Linux, without gevent")
+    reserve_standard_descriptors()
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     sock.setblocking(False)
     return sock

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from itertools import takewhile
+from types import SimpleNamespace
 
 import pytest
 
@@ -231,6 +232,17 @@ def test_refused_socket_is_tried_again(host, monkeypatch, reason):
         wait_until(lambda: client.engine.put(client.queue, b"x") and sockets._retry_at)
         assert not host.server._calls
     wait_until(lambda: client.engine.put(client.queue, b"x") and sockets.idle)
+
+
+@socket_only
+def test_host_that_is_short_of_descriptors_gets_them_back(client, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(host_sockets, "descriptors", SimpleNamespace(are_free=lambda _: False))
+        patch.setattr(host_sockets, "_RESERVED_DESCRIPTORS", 1 << 62)
+        wait_until(lambda: not client.host.server._calls)
+        client.engine.put(client.queue, b"x")
+    wait_until_idle(client)
+    assert (stored_bodies(client), client.engine.handshakes) == ([b"x"], 1)
 
 
 @socket_only
