@@ -98,6 +98,8 @@ class Store(ABC):
         self.connection = connection
         self.refused = 0
         self.deaths = {}
+        #: Called just before a group commit waits for the disk. It must not raise.
+        self.before_sync: Callable[[], object] | None = None
         self._name = name
         self._execute = connection.execute
         self._stopped: EmbedqError | None = None
@@ -215,7 +217,7 @@ class Store(ABC):
     def _set_meta(self, key: str, value: object) -> None:
         self._execute(sql.META_SET, (key, value))
 
-    def _commit_group(self, batch: Sequence[Op]) -> int:  # noqa: C901 - calls cost time here
+    def _commit_group(self, batch: Sequence[Op]) -> int:  # noqa: C901, PLR0912 - for speed
         """Run a batch in one transaction and return roughly how many pages it wrote."""
         execute = self._execute
         execute(sql.BEGIN)
@@ -254,6 +256,8 @@ class Store(ABC):
         if exact:
             self._set_meta("clean", 1)
             self._set_meta("seq_reserved", self.last_seq)
+        if self.before_sync is not None:
+            self.before_sync()
         execute(sql.COMMIT)
         if exact:
             self._reserved = self.last_seq

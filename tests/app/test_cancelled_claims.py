@@ -126,6 +126,8 @@ def test_claim_that_a_killed_host_has_committed(location, monkeypatch, repetitio
             complete(connection, n, response)
 
     monkeypatch.setattr(Connection, "_complete", lose_response)
+    # The connection thread then also completes the requests of call sockets.
+    monkeypatch.setattr(Connection, "_take_response", lambda *_: False)
     with Popen([sys.executable, "-c", program, location], stdin=PIPE, stdout=PIPE) as host:
         host.stdout.readline()
         with Broker(location) as broker:

@@ -192,6 +192,12 @@ def test_no_linger_for_fast_commits_that_have_work(writer: Writer) -> None:
     assert (writer.linger_s(), writer.linger_s(has_work=False)) == (0, 0.0001)
 
 
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("embedq.storage.writer._MAX_LEAD_S", TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("patient")
 def test_leader_commits_the_tasks_of_other_threads_before_its_own(
     writer: Writer, store: FakeStore
 ) -> None:
@@ -213,6 +219,40 @@ def test_tasks_that_the_leader_leaves_are_committed(writer: Writer, store: FakeS
     writer.send(Step(1))
     end(writer)
     wait_until(lambda: store.commits and store.commits[0][0] == 1)
+
+
+class LateStep(Step):
+    wakes_late = True
+
+
+@pytest.mark.usefixtures("patient")
+def test_leader_wakes_a_prefetching_caller_at_its_next_sync(
+    writer: Writer, store: FakeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer.lead()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(writer.run, LateStep(1))
+        wait_until(lambda: writer._tasks)
+        assert writer.try_run([Step(2)])
+        assert len(writer._gates) == 1
+        last = Step(3)
+        monkeypatch.setattr(last, "apply", lambda: waiting.result(TIMEOUT_S))
+        assert writer.try_run([last])
+    assert (store.commits, last.error) == ([[1, 2], [3]], None)
+
+
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_caller_does_not_depend_on_a_leader_that_is_blocked(
+    writer: Writer, store: FakeStore, *, has_committed: bool
+) -> None:
+    writer.lead()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(writer.run, LateStep(1))
+        if has_committed:
+            wait_until(lambda: writer._tasks or store.commits)
+            writer.try_run([])
+        waiting.result(TIMEOUT_S)
+    assert store.commits == [[1]]
 
 
 def test_leader_declines_an_exclusive_task(writer: Writer, store: FakeStore) -> None:

@@ -29,6 +29,7 @@ class FakeStore:
         self.threads: list[int] = []
         self.settled = self.refused = 0
         self.checkpoints = 0
+        self.before_sync: Callable[[], object] | None = None
         self.needs_checkpoint = False
         self.fail: Callable[[list[int]], BaseException | None] = lambda _: None
         self.checkpoint_error: BaseException | None = None
@@ -41,6 +42,8 @@ class FakeStore:
         if error is not None:
             self.refused += isinstance(error, EmbedqError)
             raise error
+        if self.before_sync is not None:
+            self.before_sync()
         self.commits.append(numbers)
 
     def put(self, op: PutPlain) -> bool:

@@ -5,7 +5,7 @@ import itertools
 import select
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
@@ -291,7 +291,9 @@ def test_client_that_exits_during_the_commit_costs_no_attempt(host, consumer):
             key = consumer.peer.socket._link.client
             return execute(host.path, f"SELECT pg_try_advisory_xact_lock_shared({key})")[0][0]
         watched = [router._monitor.fileno()] if WINDOWS else [fd]
-        return not session.is_connected or select.select(watched, [], [], 0)[0]
+        with suppress(OSError):  # a server thread that is not blocked has just closed it
+            return not session.is_connected or select.select(watched, [], [], 0)[0]
+        return False
 
     with blocked_commit(host) as started:
         consumer.peer.send(*consumer.requests())
@@ -378,7 +380,8 @@ def test_commit_waits_for_the_workers_that_the_last_one_has_served(host, workers
     assert claims == [[1, 1, 1]]
 
 
-def test_thread_of_the_host_shares_the_commit_of_the_workers(host, workers):
+def test_thread_of_the_host_shares_the_commit_of_the_workers(host, workers, monkeypatch):
+    monkeypatch.setattr("embedq.storage.writer._MAX_LEAD_S", TIMEOUT_S)
     writer = host.engine.writer
     with ThreadPoolExecutor(1) as pool:
         stored = pool.submit(host.engine.put, host.queue, b"own")
