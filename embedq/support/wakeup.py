@@ -30,8 +30,9 @@ class Wakeup:
 
     def set(self) -> None:
         """End the current or next `wait`. Never blocks."""
-        with suppress(RuntimeError):  # already set
-            self._pending.release()
+        if self._pending.locked():  # much cheaper than the exception
+            with suppress(RuntimeError):  # another thread has just set it
+                self._pending.release()
 
     def wait(self, timeout: float) -> bool:
         """Block until `set` is called, and consume the signal. Return False on timeout."""
