@@ -1,4 +1,4 @@
-"""Communication between the host of a database and its client processes, over ZeroMQ.
+"""Communication between the host of a database and its clients, over ZeroMQ and Unix sockets.
 
 See docs/internals/ipc.md for an overview.
 """
