@@ -398,7 +398,7 @@ def test_late_workers_are_not_expected_again(host, workers):
     wait_until(lambda: not leader._deadline)
     run_together(workers[:1])
     assert all(caller_of(host, each).credit < 0 for each in workers)
-    wait_until(lambda: not host.engine.writer._leader)
+    wait_until(lambda: not host.engine.writer._has_leader)
 
 
 def test_timer_ends_the_wait_for_a_worker(host, workers, monkeypatch):
@@ -412,7 +412,7 @@ def test_timer_ends_the_wait_for_a_worker(host, workers, monkeypatch):
 
     wait_until(lambda: leader._timer and leader._expected)
     asyncio.run_coroutine_threadsafe(shorten(), host.server._loop).result(TIMEOUT_S)
-    wait_until(lambda: not host.engine.writer._leader)
+    wait_until(lambda: not host.engine.writer._has_leader)
 
 
 def test_bye_does_not_overtake_a_waiting_settlement(host, workers):
