@@ -5,7 +5,8 @@ import pytest
 from embedq.broker.dispositions import ACK
 from embedq.ipc import protocol
 from embedq.ipc.client import request_table
-from embedq.ipc.client.request_table import PendingRequest, RequestTable
+from embedq.ipc.client.pending_request import PendingRequest
+from embedq.ipc.client.request_table import RequestTable
 from embedq.message import Draft
 from embedq.storage.ops import SavePutResults
 from tests.ipc.client.connected import Client

@@ -11,7 +11,7 @@ from embedq.broker.attempt_limits import AttemptLimits
 from embedq.broker.ready import Entry
 from embedq.broker.state import NO_TIMES, Lease
 from embedq.ids import MessageIds
-from embedq.ipc.client.request_table import PendingRequest
+from embedq.ipc.client.pending_request import PendingRequest
 from embedq.ipc.progress.table import Progress, encode_word
 from embedq.ipc.protocol import REPORTED_SLOT, HeldLease, WireLease
 from embedq.support.locks import new_lock

@@ -12,14 +12,12 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from embedq.ipc import protocol
-
-if TYPE_CHECKING:
-    from embedq.ipc.client.request_table import PendingRequest
+from embedq.ipc.client.pending_request import PendingRequest
 
 #: No call is held while the client has fewer requests than this. Above it, this many calls for one
 #: queue or group are sent at a time.

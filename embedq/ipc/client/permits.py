@@ -16,7 +16,7 @@ from embedq.errors import EmbedqError
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.handles import HeldLeases, RemoteLease
-from embedq.ipc.client.request_table import PendingRequest
+from embedq.ipc.client.pending_request import PendingRequest
 from embedq.ipc.progress.results import RECORD_BYTES
 
 

@@ -8,7 +8,7 @@ from embedq.clock import SystemClock
 from embedq.errors import NoHost
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import BuildRequest, Connection, result_of
-from embedq.ipc.client.request_table import PendingRequest
+from embedq.ipc.client.pending_request import PendingRequest
 from embedq.support.wakeup import Wakeup
 
 #: The time between the pings during a slow request.

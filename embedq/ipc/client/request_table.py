@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Final
 
-from embedq.broker.backend import waits_for_host
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol
 from embedq.ipc.client import held_calls
-from embedq.ipc.protocol import Request, Response
-from embedq.ipc.rpc import RECORDED_METHODS, OnProgress
+from embedq.ipc.client.pending_request import PendingRequest, is_put
+from embedq.ipc.protocol import Request
 from embedq.storage.rows import Row
-
-if TYPE_CHECKING:
-    from embedq.ipc.client.handles import RemoteQueue
-
-OnResponse = Callable[["PendingRequest"], object]
 
 #: A batch of frames is sent once it reaches either limit.
 _MESSAGE_BYTES: Final = 1 << 20
@@ -29,43 +22,6 @@ _CONFIRMED_TOGETHER: Final = 32
 #: Forgotten puts leave the outbox together, once they hold this much memory per queued frame.
 #: Searching the outbox for each of them would take quadratic time.
 _FORGOTTEN_BYTES_PER_FRAME: Final = 1 << 10
-
-
-@dataclass(eq=False, repr=False, slots=True)
-class PendingRequest:
-    """An in-flight request. `on_response` is called once, after `response` or `error` is set.
-
-    An `idempotent` request is resent if the connection is lost before its response arrives.
-    """
-
-    n: int
-    frame: Request
-    on_response: OnResponse
-    _: KW_ONLY
-    idempotent: bool
-    progress: OnProgress | None = None
-    #: Returns the frame with the current ids, for its number and watermark.
-    build: Callable[[int, int], Request] | None = None
-    #: The queues of a put.
-    into: Sequence[RemoteQueue] = ()
-    response: Response | None = None
-    #: The key of the database that has given the response.
-    store_key: bytes = b""
-    error: Exception | None = None
-    sent: bool = False
-    cancelled: bool = False
-    waits_for_host: bool = field(default_factory=waits_for_host.get)
-    #: The leases of a claim's response, once they are registered.
-    leases: list[Any] | None = None
-
-    @property
-    def may_be_stored(self) -> bool:
-        """Whether a host may have committed it, so that the caller must not simply repeat it."""
-        is_recorded = isinstance(self.frame, protocol.Call) and self.frame.verb in RECORDED_METHODS
-        return self.sent and (is_recorded or _is_put(self.frame))
-
-    def __repr__(self) -> str:
-        return f"<request {self.n}: {type(self.frame).__name__}>"
 
 
 class RequestTable:
@@ -202,7 +158,7 @@ class RequestTable:
 
     def forget_unsent_put(self, pending: PendingRequest) -> bool:
         """Remove a request if it is a put that no host has been sent. Return whether it is."""
-        if pending.sent or not _is_put(pending.frame):
+        if pending.sent or not is_put(pending.frame):
             return False
         # The constant makes even empty puts leave once they are half of the outbox.
         self._forgotten_bytes += _size_of(pending.frame) + 2 * _FORGOTTEN_BYTES_PER_FRAME
@@ -216,7 +172,7 @@ class RequestTable:
         self.outbox = deque(
             frame
             for frame in self.outbox
-            if not _is_put(frame) or getattr(frame, "n", 0) in self._pending
+            if not is_put(frame) or getattr(frame, "n", 0) in self._pending
         )
         self._forgotten_bytes = 0
 
@@ -322,10 +278,6 @@ def _may_wait(pending: PendingRequest) -> bool:
     if isinstance(frame, protocol.SettleAndClaim):
         return bool(frame.most) and frame.wait_ms != 0
     return isinstance(frame, protocol.Call) and pending.idempotent
-
-
-def _is_put(frame: Request) -> bool:
-    return isinstance(frame, protocol.Put | protocol.PutRows | protocol.PutBatches)
 
 
 def _size_of(frame: Request) -> int:

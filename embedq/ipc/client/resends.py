@@ -11,7 +11,7 @@ from typing import Final
 
 from embedq.errors import HostGone
 from embedq.ipc.client.host_failure import waits_for_next_host
-from embedq.ipc.client.request_table import PendingRequest
+from embedq.ipc.client.pending_request import PendingRequest
 
 #: A request fails after this many consecutive resends without progress.
 MAX_RESENDS: Final = 5

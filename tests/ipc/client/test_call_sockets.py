@@ -19,7 +19,7 @@ from embedq.ipc.call_format import MAX_BYTES, REQUEST_HEADER
 from embedq.ipc.client import call_sockets
 from embedq.ipc.client.call_sockets import CallSocket
 from embedq.ipc.client.connection import Connection
-from embedq.ipc.host import call_sockets as host_sockets
+from embedq.ipc.host import call_listener
 from embedq.ipc.host.requests import RequestHandler
 from embedq.ipc.host.unix_router import UnixRouter
 from embedq.ipc.runtime_dir import calls_path
@@ -228,7 +228,7 @@ def test_refused_socket_is_tried_again(host, monkeypatch, reason):
     }[reason]
     sockets = client.engine._connection._call_sockets
     with monkeypatch.context() as patch:
-        patch.setattr(host_sockets, name, value)
+        patch.setattr(call_listener, name, value)
         wait_until(lambda: client.engine.put(client.queue, b"x") and sockets._retry_at)
         assert not host.server._calls
     wait_until(lambda: client.engine.put(client.queue, b"x") and sockets.idle)
@@ -237,8 +237,8 @@ def test_refused_socket_is_tried_again(host, monkeypatch, reason):
 @socket_only
 def test_host_that_is_short_of_descriptors_gets_them_back(client, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(host_sockets, "descriptors", SimpleNamespace(are_free=lambda _: False))
-        patch.setattr(host_sockets, "_RESERVED_DESCRIPTORS", 1 << 62)
+        patch.setattr(call_listener, "descriptors", SimpleNamespace(are_free=lambda _: False))
+        patch.setattr(call_listener, "_RESERVED_DESCRIPTORS", 1 << 62)
         wait_until(lambda: not client.host.server._calls)
         client.engine.put(client.queue, b"x")
     wait_until_idle(client)

@@ -15,7 +15,8 @@ from embedq.errors import QueueFull, StoreClosed
 from embedq.ipc import protocol
 from embedq.ipc.client import held_calls
 from embedq.ipc.client.engine import RemoteEngine
-from embedq.ipc.client.request_table import PendingRequest, RequestTable
+from embedq.ipc.client.pending_request import PendingRequest
+from embedq.ipc.client.request_table import RequestTable
 from embedq.jobs.handle import job_seq
 from embedq.message import Draft
 from tests.ipc.client.connected import Client

@@ -6,7 +6,8 @@ import pytest
 
 from embedq.ipc import protocol
 from embedq.ipc.client import held_calls
-from embedq.ipc.client.request_table import PendingRequest, RequestTable
+from embedq.ipc.client.pending_request import PendingRequest
+from embedq.ipc.client.request_table import RequestTable
 from tests.reliability.interrupt_injection import interruptions
 
 

@@ -3,7 +3,8 @@
 import random
 
 from embedq.ipc import protocol
-from embedq.ipc.client.request_table import PendingRequest, RequestTable
+from embedq.ipc.client.pending_request import PendingRequest
+from embedq.ipc.client.request_table import RequestTable
 
 
 def test_watermark_after_random_requests_and_responses():

@@ -11,7 +11,8 @@ from embedq.broker.dispositions import ACK
 from embedq.ipc import protocol
 from embedq.ipc.client import request_table, window
 from embedq.ipc.client.engine import RemoteEngine
-from embedq.ipc.client.request_table import PendingRequest, RequestTable
+from embedq.ipc.client.pending_request import PendingRequest
+from embedq.ipc.client.request_table import RequestTable
 from embedq.ipc.client.window import SendWindow
 from tests.ipc.routers import LocalRouter
 from tests.polling import async_wait_until, wait_until

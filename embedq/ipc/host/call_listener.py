@@ -1,4 +1,4 @@
-"""The host's end of the call sockets. See `embedq.ipc.call_format`."""
+"""The listener that accepts and reads call sockets. See `embedq.ipc.call_format`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from embedq.errors import StoreFailed
 from embedq.ipc import protocol, runtime_dir
-from embedq.ipc.call_format import ACCEPTED, MAX_BYTES, REQUEST_HEADER, RESPONSE_HEADER
-from embedq.ipc.host.leader import Caller
+from embedq.ipc.call_format import ACCEPTED, MAX_BYTES, REQUEST_HEADER
+from embedq.ipc.host.call_socket import CallSocket
+from embedq.ipc.host.session import Session
 from embedq.platform.endpoint import NO_SIGPIPE, is_allowed
 from embedq.platform.open_files import open_file_limits
 from embedq.platform.sockets import READABLE, new_packet_socket, new_poll_set
@@ -22,44 +23,11 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.disk import descriptors
 from embedq.support.fork import on_fork
 
-if TYPE_CHECKING:
-    from embedq.ipc.host.session import Session
-
 #: Call sockets are optional, so they take at most this share of the limit of open files, and none
 #: of the last descriptors.
 _DESCRIPTOR_SHARE: Final = 1 / 16
 _RESERVED_DESCRIPTORS: Final = 64
 _MAX_PACKET_BYTES: Final = REQUEST_HEADER.size + MAX_BYTES
-
-
-class CallSocket(Caller):
-    """An accepted connection, and the ZeroMQ connection that its first packet has named."""
-
-    __slots__ = ("address", "n", "processed_frames", "sent_messages", "socket")
-
-    def __init__(self, connection: socket.socket) -> None:
-        super().__init__()
-        self.socket = connection
-        self.address = b""
-        #: The header of the latest request.
-        self.n = self.sent_messages = self.processed_frames = 0
-
-    def respond(self, session: Session, response: protocol.Response, size: int) -> bool:
-        """Send a response of about `size` bytes. Return False if it must go through ZeroMQ."""
-        data = b""
-        is_in_order = self.processed_frames == session.preceding_frames
-        if is_in_order and size <= MAX_BYTES and self.address == session.address:
-            try:  # noqa: SIM105  # faster than `suppress`
-                data = protocol.encode([response])
-            except protocol.ENCODE_ERRORS:
-                pass
-            if len(data) > MAX_BYTES:
-                data = b""
-        try:
-            self.socket.send(RESPONSE_HEADER.pack(self.n, len(data)) + data, NO_SIGPIPE)
-        except OSError:  # the caller has stopped waiting
-            return False
-        return bool(data)
 
 
 class CallListener:
