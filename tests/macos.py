@@ -28,7 +28,7 @@ EXAMPLE_TMPDIR = "/var/folders/36/tjdph2t965j8snz9_vkdnw0r0000gn/T/"
 SO_NWRITE = 0x1024
 #: The level and the option, on macOS and on Linux. Both results have the uid at the same offset.
 LOCAL_PEERCRED = (0, 1)
-SO_PEERCRED = (socket.SOL_SOCKET, socket.SO_PEERCRED)
+SO_PEERCRED = (socket.SOL_SOCKET, 17)  # in an xdist worker, the emulation has removed the name
 
 #: The files under tests/ that run by default, in about 45 s on two cores.
 SELECTION = (
