@@ -17,7 +17,7 @@ from embedq.errors import InvalidOption, KeyRefused, NoHost
 from embedq.ipc import protocol
 from embedq.ipc.address import is_address, is_endpoint
 from embedq.ipc.client.connection import Connection
-from embedq.ipc.client.request_errors import is_outcome_unknown
+from embedq.ipc.client.request_errors import is_outcome_unknown, with_unknown_outcome
 from embedq.ipc.keys import client_keys
 from embedq.ipc.rpc import OnProgress, admin_proxy
 from embedq.ipc.runtime_dir import HostInfo, check_user, find_host
@@ -73,9 +73,11 @@ def connect_admin(
         try:
             return connection.call(method, args, idempotent, progress)
         except NoHost as error:
-            if is_outcome_unknown(error):  # the endpoint was right
+            if not is_outcome_unknown(error):
+                raise _no_host(endpoint, error) from error
+            if is_address(endpoint):  # the error already names it
                 raise
-            raise _no_host(endpoint, error) from error
+            raise with_unknown_outcome(_no_host(endpoint, error)) from error
 
     try:
         _start(connection, endpoint, host_timeout)

@@ -24,7 +24,9 @@ from embedq.errors import (
 from embedq.ipc import keys, protocol
 from embedq.ipc.client.admin import connect_admin
 from embedq.ipc.client.connection import Connection
+from embedq.ipc.client.request_errors import with_unknown_outcome
 from embedq.ipc.host.router import TcpConfig
+from embedq.ipc.protocol import no_host
 from embedq.storage.staged import Part
 from tests.ipc.conftest import Host
 from tests.ipc.tcp import free_port, make_keys
@@ -188,6 +190,22 @@ def test_call_raises_no_host_after_the_timeout(
         hosts.end(process)
         with pytest.raises(NoHost, match=r"q\.db|schema=store"):
             admin.queues()
+
+
+@pytest.mark.slow
+@socket_only
+def test_call_with_an_unknown_outcome_names_the_database(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose(*_: object) -> bytes:
+        raise with_unknown_outcome(no_host())
+
+    hosts.start()
+    with connect_admin(hosts.client_path) as admin:
+        monkeypatch.setattr(Connection, "call", lose)
+        with pytest.raises(NoHost, match=r"q\.db") as caught:
+            admin.queues()
+    assert caught.value.details["outcome"] == "unknown"
 
 
 @pytest.mark.parametrize("endpoint", ["", "tcp://nowhere", "tcp://*:1", "http://localhost:80"])
