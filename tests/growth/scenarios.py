@@ -22,6 +22,7 @@ from embedq.broker.engine import Engine
 from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
 from embedq.broker.leases import RecoveredLeases
+from embedq.broker.prefetched import MemoryProgress
 from embedq.broker.put import RowsPut
 from embedq.broker.settle import Settlement
 from embedq.broker.staging import PlainBodies, encode_messages
@@ -210,6 +211,15 @@ def single_messages(d):
     group = d.engine.group(d.engine.queue("single"))
     for _ in range(6):
         d.engine.settle([(*Engine.wait_claim(d.engine, group, timeout=0), ACK)])
+
+
+@scenario
+def next_prefetch(d):
+    engine = d.engine
+    yield from _around(d, "prefetch")
+    group = engine.group(engine.queue("prefetch"))
+    pairs = [(lease, ACK) for lease in data.claim(engine, "prefetch", 2)]
+    engine.release(engine.settle_and_claim(group, pairs, 2, prefetch=MemoryProgress()).leases)
 
 
 @scenario

@@ -85,7 +85,8 @@ def test_thousands_of_waiting_puts_leave_the_client_working(client):
         await engine.aput(other, b"fits")
         assert (await engine.acall("info", "other")).id == other.id
         assert len(client.host.engine.queues["full"].blocked_puts) <= 2 * held_calls.BATCH_CALLS
-        assert await consume(engine, group, THOUSANDS) == list(map(body, range(THOUSANDS)))
+        # The puts of one batch are concurrent, and a later one can take the space that is freed.
+        assert sorted(map(int, await consume(engine, group, THOUSANDS))) == list(range(THOUSANDS))
         await asyncio.gather(*puts)
 
     run(main())
