@@ -79,14 +79,26 @@ def test_thousands_of_waiting_puts_leave_the_client_working(client):
     queue = engine.declare("full", {"max_length": 100})
     group = engine.group(queue)
     other = engine.declare("other", {"max_length": 100})
+    connection = engine._connection
+
+    def all_sent_puts_wait():
+        with connection._lock:
+            requests = connection._requests
+            sent = sum(n not in requests.held for n in requests._pending)
+            waiting = len(client.host.engine.queues["full"].blocked_puts)
+            return not requests or 0 < sent == waiting
 
     async def main():
         puts = await start_puts(engine, queue, THOUSANDS)
         await engine.aput(other, b"fits")
         assert (await engine.acall("info", "other")).id == other.id
         assert len(client.host.engine.queues["full"].blocked_puts) <= 2 * held_calls.BATCH_CALLS
-        # The puts of one batch are concurrent, and a later one can take the space that is freed.
-        assert sorted(map(int, await consume(engine, group, THOUSANDS))) == list(range(THOUSANDS))
+        bodies = []
+        while len(bodies) < THOUSANDS:
+            # A put that is still on its way could take the space that an earlier one waits for.
+            await async_wait_until(all_sent_puts_wait)
+            bodies += await consume(engine, group, 1)
+        assert bodies == list(map(body, range(THOUSANDS)))
         await asyncio.gather(*puts)
 
     run(main())
