@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from embedq.app.folder_watch import WatchedFile
     from embedq.app.outbox.outbox import Outbox
     from embedq.app.queue import Queue
+    from embedq.app.quota import Quota
     from embedq.broker.delivery import Delivery
     from embedq.jobs.call import JobCall
     from embedq.jobs.context import astep, current_job, step
@@ -154,6 +155,7 @@ __all__ = [
     "QueueNotFound",
     "QueuePaused",
     "QueuePolicy",
+    "Quota",
     "Receipt",
     "Reject",
     "Retry",
@@ -205,6 +207,7 @@ _LAZY = {
     "Outbox": "embedq.app.outbox.outbox",
     "OutboxStatus": "embedq.storage.read.outbox",
     "Queue": "embedq.app.queue",
+    "Quota": "embedq.app.quota",
     "WatchedFile": "embedq.app.folder_watch",
     "Job": "embedq.jobs.job",
     "JobCall": "embedq.jobs.call",

@@ -271,6 +271,12 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
     ),
     # Queues
     "queue_declared": _spec(INFO, "queue", "queue {queue!r} was created", "a queue was created"),
+    "quota_changed": _spec(
+        INFO,
+        "quota changes by",
+        "quota {quota!r} was changed by {by}: {changes}",
+        "a value of a quota was set, reset or declared differently",
+    ),
     "settings_changed": _spec(
         WARNING,
         "queue changes",

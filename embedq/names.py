@@ -39,6 +39,11 @@ def check_group_name(name: str) -> str:
     return _check(name, "group name", LIMITS.name_bytes)
 
 
+def check_quota_name(name: str) -> str:
+    """Return `name` as a plain str if it is a valid quota name, or raise InvalidName."""
+    return _check(name, "quota name", LIMITS.name_bytes)
+
+
 def check_key(key: str, what: str) -> str:
     """Return `key` as a plain str if it is valid, or raise InvalidName for the argument `what`."""
     return _check(key, what, LIMITS.key_bytes)

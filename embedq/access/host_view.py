@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from embedq.broker import dead_letters as letters
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.jobs.blockers import Blockers
+    from embedq.broker.limits.quota_status import QuotaQuery, QuotaStatus
     from embedq.broker.monitoring.counts_report import CountsReport
     from embedq.broker.monitoring.history import JobStats, QueueInterval
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
@@ -163,6 +164,10 @@ class HostView:
     def stream_list(self) -> list[StreamStatus]:
         """Return all supervised streams in name order."""
         return self._admin.stream_list()
+
+    def quota_list(self, query: QuotaQuery) -> list[QuotaStatus]:
+        """Return the status of the selected quotas, in name order."""
+        return self._admin.quota_list(query)
 
     def outbox_job(self, key: str) -> int | None:
         """Return the seq of a relayed call, 0 if its job is gone, or None for an unknown key."""

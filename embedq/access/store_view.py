@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from embedq.access import stored_dead_letters as stored_letters, stored_stats
     from embedq.broker.backend import Backend
     from embedq.broker.dead_letters import DeadLetters
+    from embedq.broker.limits import quota_status as quotas
     from embedq.broker.monitoring import counts_report, history, streams
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.redaction import Redact
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
 else:
+    quotas = lazy_module("embedq.broker.limits.quota_status", globals())
     stored_letters = lazy_module("embedq.access.stored_dead_letters", globals())
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
@@ -315,6 +317,11 @@ class StoreView(StoreQueries):
         """Return all supervised streams in name order. Without a host, none is running."""
         stored = streams.stream_statuses(self)
         return stored and self._corrected(stored, lambda host: host.admin.stream_list())
+
+    def quota_list(self, query: quotas.QuotaQuery) -> list[quotas.QuotaStatus]:
+        """Return the status of the selected quotas. Without a host, no call is running."""
+        stored = self.read(quotas.stored_statuses, query, self.now_ms())
+        return stored and self._corrected(stored, lambda host: host.admin.quota_list(query))
 
     def schedule_page(self, offset: int, limit: int) -> tuple[list[jobs.ScheduleRecord], bool]:
         """Return a part of `schedule_list`, and whether more schedules follow."""

@@ -23,7 +23,8 @@ from embedq.broker.jobs.failure_handlers import enqueue_handlers
 from embedq.broker.jobs.resumption import index_resumed
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
-from embedq.broker.limits.limiter import load_limits
+from embedq.broker.limits.declarations import load_limits
+from embedq.broker.limits.quotas import Quotas
 from embedq.broker.maintenance import Maintenance, SaveCounts
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
 from embedq.broker.monitoring.processes import ProcessRegistry
@@ -104,6 +105,7 @@ class Engine:
         self.running_steps: dict[int, tuple[Lease, dict[str, int]]] = {}
         self.write_turns: dict[str, tuple[str, float]] = {}
         self.limit_key_waiters = JobWaiters()
+        self.quotas = Quotas()
         self.metrics_registry = MetricsRegistry()
         self.process_registry = ProcessRegistry(self.monotonic, self.now_ms())
         self.recalls = Recalls()

@@ -73,6 +73,9 @@ def detach_group(group: GroupState) -> None:
     if group in group.queue.groups:
         group.queue.groups.remove(group)
     group.leases = {}
+    if (limiter := group.index.limiter) is not None:
+        limiter.detach()
+        group.index.limiter = None
     _empty_index(group.index, group.queue.last)
     group.waiters.wake_all()
     group.queue.joiners.wake_all()

@@ -11,7 +11,9 @@ from msgspec.structs import replace
 
 from embedq.broker.delivery import Delivery
 from embedq.broker.jobs.calls import JOB_TIMEOUT, call_timeout, parse_named_call
+from embedq.broker.limits.options import FAILED_COST
 from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.job import AnyJob
 from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy, explicit_limit
@@ -87,6 +89,25 @@ class JobRouter:
         """Return the module of each job, unless that is the main module."""
         jobs = dict(self._jobs).items()
         return {name: job.__module__ for name, job in jobs if job.__module__ != "__main__"}
+
+    def key_and_cost(self, body: bytes) -> tuple[str, int]:
+        """Return the limit key and the cost of a call."""
+        try:
+            call = parse_call(body)
+            job = self._jobs[call.job]
+            args, kwargs = job.codec.decode(call)
+        except Exception:  # noqa: BLE001 - validators are application code
+            return "", 1  # the attempt reports the invalid call
+        key, cost = "", FAILED_COST
+        try:
+            key = job.limit_key_of(args, kwargs) or ""
+        except Exception:  # noqa: BLE001 - logged
+            _log.exception("limit_key of job %r failed; the call gets the shared key", job.name)
+        try:
+            cost = job.cost_of(args, kwargs)
+        except Exception:  # noqa: BLE001 - logged
+            _log.exception("the cost function of job %r failed", job.name)
+        return key, cost
 
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
@@ -177,6 +198,7 @@ def consumer_spec(
     if len(members) == 1:  # also limit calls without the job header, such as a network client's
         limits = [replace(limit, scope=None) for limit in limits]
     spec.limits = tuple(limits)
+    spec.quotas = tuple(dict.fromkeys(quota for job in members for quota in job.quotas))
     return spec
 
 

@@ -517,6 +517,15 @@ CREATE TABLE job_step_failure (
   error   BLOB NOT NULL,                   -- MessagePack, see embedq.message.ErrorInfo
   UNIQUE (seq, attempt, name, number, failed)
 );
+
+-- The values of shared quotas. Their usage and holds are the rows of rate_usage with grp 0.
+CREATE TABLE quota (
+  name      TEXT NOT NULL,
+  key       TEXT NOT NULL,                 -- JSON: a limit key, or null for the whole quota
+  declared  TEXT,                          -- JSON: the values in the application's code
+  overrides TEXT NOT NULL,                 -- JSON: the values that were set at run time
+  PRIMARY KEY (name, key)
+) WITHOUT ROWID;
 """
 
 

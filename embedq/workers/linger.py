@@ -31,8 +31,8 @@ class LingerRules(NamedTuple):
 
     @property
     def has_rate(self) -> bool:
-        """Whether the consumer has `rate` or `rate_per_key`."""
-        return any(each.rate or each.rate_per_key for each in self.spec.limits)
+        """Whether the consumer has a rate, of its own or of a quota."""
+        return any(map(self.spec.may_have_rate, self.spec.limits))
 
     def remaining_s(self, batch: Sequence[Lease], limit_s: float, now_ms: int) -> float:
         """Return how long the batch may wait before the next check, up to `limit_s`."""
@@ -63,7 +63,11 @@ class LingerRules(NamedTuple):
     def _counts_from_claim(self, lease: Lease, now_ms: int) -> bool:
         if lease.attempt == 1 and not self.has_rate:
             return False
-        if lease.key is not None or any(each.concurrency_per_key for each in self.spec.limits):
+        declared = [each.declared or {} for each in self.spec.quotas]
+        has_slots = any(each.concurrency_per_key for each in self.spec.limits) or any(
+            each.get("concurrency") or each.get("concurrency_per_key") for each in declared
+        )
+        if lease.key is not None or has_slots:
             return False  # its lease can block the messages for which the batch would wait
         return self._is_early_attempt(lease, now_ms)
 

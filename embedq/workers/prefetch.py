@@ -181,13 +181,14 @@ class PrefetchBuffer:
         self._runner = runner
         self._prefetcher = prefetcher
         self._concurrency = concurrency
-        rates = [each for each in spec.limits if each.rate or each.rate_per_key]
+        rates = [each for each in spec.limits if spec.may_have_rate(each)]
         # Only the first message of a claim can have a rate, and it must start immediately.
         all_have_rates = any(each.scope is None for each in rates)
         disabled = spec.batch is not None or spec.harness is not None or all_have_rates
         # A pipelined claim skips the limit keys of the waiting messages, which changes the order.
         keeps_order = bool(spec.limits) and spec.prefetch is None and spec.concurrency == 1
-        self._may_pipeline = not (rates or keeps_order)
+        # `Quota.set` can add a rate at any time.
+        self._may_pipeline = not (rates or keeps_order or spec.quotas)
         self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
         #: Whether the default applies, which needs a progress table that may not exist yet.
         self._awaits_table = spec.prefetch is None and not self.tracker.is_recoverable

@@ -210,7 +210,7 @@ def put_by_name(engine, keys, **options):
 def compute_keys(engine):
     """Answer one request for keys, and return the number of keys."""
     exchange = partial(engine.admin.limit_keys_exchange, "orders", "default")
-    keys = {seq: body.decode() for seq, body in exchange({}).items()}
+    keys = {seq: (body.decode(), 1) for seq, (_, body) in exchange({}).items()}
     exchange(keys)
     return len(keys)
 
@@ -420,7 +420,7 @@ class Model:
     def compute(self):
         exchange = partial(self.engine.admin.limit_keys_exchange, "orders", "default")
         self.scan()
-        keys = {seq: body.decode() for seq, body in exchange({}).items()}
+        keys = {seq: (body.decode(), 1) for seq, (_, body) in exchange({}).items()}
         exchange(keys)
         self.scan()  # counts the leases whose keys were unknown
         self.computed |= keys.keys() & self.waiting.keys()

@@ -16,7 +16,16 @@ from msgspec.structs import replace
 from embedq.broker.core import Core
 from embedq.broker.jobs.tasks import has_timed_out, observe_job
 from embedq.broker.limits.limiter import Limiter, leases_with_slots
-from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, Rate
+from embedq.broker.limits.options import (
+    JOB_HEADER,
+    DeliveryLimit,
+    Rate,
+    decode_limits,
+    stored_cost,
+)
+from embedq.broker.limits.quota_status import stored_quotas
+from embedq.broker.limits.quotas import window_name
+from embedq.broker.limits.refusals import Refusal, host_refusals, refusals_of
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.retries import delaying_leases
 from embedq.broker.state import GroupState
@@ -38,6 +47,7 @@ BlockerKind = Literal[
     "rate",
     "rate_per_key",
     "concurrency_per_key",
+    "quota",
     "unknown_key",
     "crash_suspect",
     "store_stopped",
@@ -54,6 +64,7 @@ class Blocker(msgspec.Struct, frozen=True):
             call with the same unique key.
         limit: The rate or concurrency that is reached.
         has_timed_out: Whether the holder has exceeded its timeout, and has not returned.
+        quota: For "quota", the reason for which it refuses the job.
     """
 
     kind: BlockerKind
@@ -61,6 +72,7 @@ class Blocker(msgspec.Struct, frozen=True):
     holder: tuple[int, str] | None = None
     limit: Rate | int | None = None
     has_timed_out: bool = False
+    quota: Refusal | None = None
 
 
 class Blockers(msgspec.Struct, frozen=True):
@@ -89,6 +101,8 @@ class _GroupView(NamedTuple):
     #: A leased message that prevents the delivery because of an earlier crash.
     isolating: int | None = None
     claims: int = 0
+    #: Why quotas refuse the job. None without a host.
+    refusals: list[Refusal] | None = None
 
 
 def is_waiting(record: JobRecord) -> bool:
@@ -152,15 +166,19 @@ def _waiting_child(
 
 def _view_of(engine: Core, group: GroupState, seq: int, ordering_key: str | None) -> _GroupView:
     index, limiter = group.index, group.index.limiter
-    isolating = None
+    isolating, claims = None, len(group.waiters)
     if leases := delaying_leases(engine, group, seq):
         isolating = max(leases, key=lambda lease: lease.is_suspect).seq
+    refusals = []
+    if isinstance(limiter, Limiter) and any(limit.quotas for limit in limiter.limits):
+        refusals = engine.writer.change(lambda: host_refusals(engine, limiter, seq))
     return _GroupView(
         [each for each in leases_with_slots(group) if each != seq],
         limiter.computed_keys(seq) if isinstance(limiter, Limiter) else {},
         None if ordering_key is None else index.keys.active.get(ordering_key),
         isolating,
-        len(group.waiters),
+        claims,
+        refusals,
     )
 
 
@@ -189,17 +207,11 @@ def _reasons(reader: DatabaseReader, record: JobRecord, view: _GroupView) -> lis
     elif older and (is_due or not read(can_supersede, record.seq, older, now)):
         reasons.append(Blocker("debounce", holder=read(queries.with_name, older)))
     if is_due and message.limits:
-        limits = GroupLimits(message.group, _decode_limits(message.limits))
+        limits = GroupLimits(message.group, decode_limits(message.limits))
         reasons += _limit_blockers(reader, record, limits, view, now)
     if is_due and view.isolating is not None:
         reasons.append(Blocker("crash_suspect", holder=read(queries.with_name, view.isolating)))
     return reasons
-
-
-def _decode_limits(encoded: str) -> list[DeliveryLimit]:
-    with suppress(ValueError, TypeError):  # the host also ignores damaged limits
-        return msgspec.json.decode(encoded, type=list[DeliveryLimit])
-    return []
 
 
 class GroupLimits:
@@ -212,8 +224,8 @@ class GroupLimits:
 
     def classify(
         self, reader: DatabaseReader, seqs: list[int], computed: Mapping[int, str]
-    ) -> Iterator[tuple[int, DeliveryLimit, str | None]]:
-        """Yield the limit and key of each message, as `Limiter` selects them."""
+    ) -> Iterator[tuple[int, DeliveryLimit, str | None, int]]:
+        """Yield the limit, key and cost of each message, as `Limiter` selects them."""
         scopes = sorted(filter(None, self._by_scope))
         stored = reader.read(
             limit_queries.headers_of, seqs, [v for k, v in scopes if k == JOB_HEADER]
@@ -227,35 +239,40 @@ class GroupLimits:
             matching = [scope for scope in scopes if headers.get(scope[0], "") == scope[1]]
             limit = self._by_scope[matching[-1] if matching else None]
             missing = computed.get(seq) if limit.computed_key else ""
-            yield seq, limit, headers.get(limit.key_header, missing)
+            cost = stored_cost(headers) if limit.computed_cost else limit.cost
+            yield seq, limit, headers.get(limit.key_header, missing), 1 if cost is None else cost
 
     def full_until(
-        self, reader: DatabaseReader, limit: DeliveryLimit, key: str | None, now: int
+        self, reader: DatabaseReader, limit: DeliveryLimit, key: str | None, cost: int, now: int
     ) -> int | None:
         """Return when the rate of a key, or with None of all keys, allows the next delivery."""
         rate = limit.rate if key is None else limit.rate_per_key
-        if rate is None:
+        if rate is None or not cost:
             return None
-        window = msgspec.json.encode((limit.scope, key)).decode()
-        until = reader.read(queries.window_full_until, self._group, window, rate.count, now)
+        window, full = window_name(limit.scope, key), rate.count - cost + 1
+        until = reader.read(queries.window_full_until, self._group, window, full, now)
         return None if until is None else min(until, now + rate.period_ms)
 
 
 def _limit_blockers(
     reader: DatabaseReader, record: JobRecord, limits: GroupLimits, view: _GroupView, now: int
 ) -> Iterator[Blocker]:
-    ((_, limit, key),) = limits.classify(reader, [record.seq], view.limit_keys)
-    if (until := limits.full_until(reader, limit, None, now)) is not None:
+    ((_, limit, key, cost),) = limits.classify(reader, [record.seq], view.limit_keys)
+    if (refusals := view.refusals) is None and limit.quotas:
+        quotas = reader.read(stored_quotas, limit.quotas, now)
+        refusals = refusals_of([quotas.get(name).meter for name in limit.quotas], key, cost, 0)
+    yield from (Blocker("quota", each.until, quota=each) for each in refusals or ())
+    if (until := limits.full_until(reader, limit, None, cost, now)) is not None:
         yield Blocker("rate", until, limit=limit.rate)
-    elif key is None and view.claims:  # otherwise, an idle worker would have received the job
+    elif key is None and view.claims and not refusals:  # or an idle worker would have the job
         yield Blocker("unknown_key")
     if key is None:
         return
-    if (until := limits.full_until(reader, limit, key, now)) is not None:
+    if (until := limits.full_until(reader, limit, key, cost, now)) is not None:
         yield Blocker("rate_per_key", until, limit=limit.rate_per_key)
     if (slots := limit.concurrency_per_key) is not None:
         leased = limits.classify(reader, view.leased, view.limit_keys)
-        holders = [seq for seq, *same in leased if same == [limit, key]]
+        holders = [seq for seq, *same, _ in leased if same == [limit, key]]
         if len(holders) >= slots:
             yield Blocker(
                 "concurrency_per_key",

@@ -172,7 +172,7 @@ def report_waiting(engine: Core, queue: str, seq: int, token: int, run: WaitingR
         runs = group.waiting_runs = {k: v for k, v in group.waiting_runs.items() if k.is_held}
         if runs.get(lease) != run:
             runs[lease] = run
-            group.waiters.wake()
+            group.wake_for_slot()
             group.queue.joiners.wake_all()
         if run.slot != "requested":
             is_needed = run.slot == "held" and any(e.slot == "requested" for e in runs.values())

@@ -1,4 +1,4 @@
-"""The exchange in which workers compute the limit keys that producers did not store.
+"""The exchange in which workers compute the limit keys and costs that producers did not store.
 
 The calls are not leased for it, so the exchange costs no attempt and counts against no rate. The
 keys are kept in memory only, and are requested again after a retry or a failover.
@@ -13,14 +13,16 @@ from typing import Final
 
 from embedq.broker.core import Core
 from embedq.broker.jobs.waiting import WAIT_MAX_S
-from embedq.broker.limits.limiter import Limiter
+from embedq.broker.limits.limiter import Computed, Limiter
 from embedq.broker.state import GroupState
 from embedq.storage.read import limits as limit_queries
 
 _RESPONSE_BYTES: Final = 1 << 20
 
 
-def exchange_keys(engine: Core, group: GroupState, keys: Mapping[int, str]) -> dict[int, bytes]:
+def exchange_keys(
+    engine: Core, group: GroupState, keys: Mapping[int, tuple[str, int]]
+) -> dict[int, tuple[int, bytes]]:
     """Implement `Admin.limit_keys_exchange`."""
 
     def exchange() -> list[int]:
@@ -28,7 +30,7 @@ def exchange_keys(engine: Core, group: GroupState, keys: Mapping[int, str]) -> d
         if not isinstance(limiter, Limiter):
             return []
         if keys:
-            limiter.set_keys(keys)
+            limiter.set_keys({seq: Computed(*each) for seq, each in keys.items()})
             group.waiters.wake()
             group.queue.joiners.wake_all()
         limiter.expect_keys()

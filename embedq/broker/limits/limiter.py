@@ -5,28 +5,37 @@ first message whose key has capacity. A message in a backlog has no delivery row
 no attempt, and it keeps an entry in the index, so it is not loaded twice.
 
 Concurrency is derived from the group's leases, so a slot is freed however its lease ends. Rates
-use sliding windows whose usage is stored in the same commit as the deliveries.
+use sliding windows whose usage is stored in the same commit as the deliveries. A quota is a
+`Meter` that the limiters of several groups share, which are each other's `peers`.
 
 In a group with `fair=True`, the keys take turns instead; see `FairLimiter` and `scope.Turns`.
 
-The key of a job call can be a function of its arguments, which only workers can evaluate. If the
-producer did not store the key, the call waits here until a worker has reported it; see `keys`.
+The key and the cost of a message can be functions of its body, which only workers can evaluate. If
+the producer did not store them, the message waits here until a worker has; see `keys`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import count, islice
 from random import Random
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
-from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
-from embedq.broker.limits.options import JOB_HEADER, DeliveryLimit, RateDelays
+from embedq.broker.limits.meter import Demand, Meter
+from embedq.broker.limits.options import (
+    JOB_HEADER,
+    DeliveryLimit,
+    RateDelays,
+    stored_cost,
+)
+from embedq.broker.limits.quotas import window_name
 from embedq.broker.limits.scope import (
     FIRST_TURN,
     LAST_RANK,
@@ -36,20 +45,17 @@ from embedq.broker.limits.scope import (
     Scope,
     SharedTurnScope,
     Turns,
-    decrement,
     rank_of,
 )
-from embedq.broker.ready import FRESH, Entry, Timeline
-from embedq.broker.refill import rebuild_index, recover_leases
+from embedq.broker.ready import FRESH, Entry, Timeline, WaitingClaim
+from embedq.broker.refill import recover_counted_leases
 from embedq.broker.retries import limit_claim, next_suspect
 from embedq.broker.state import GroupState, Lease
 from embedq.clock import SystemClock, to_ms
-from embedq.errors import InvalidOption
 from embedq.storage import tail
-from embedq.storage.ops import Op, RecordUsage, SaveLimits
+from embedq.storage.ops import Op, RecordUsage
 from embedq.storage.read import limits as limit_queries
-from embedq.storage.read.limits import Usage
-from embedq.storage.writer import Task
+from embedq.storage.read.limits import QUOTA_GROUP, Usage
 
 _log = logging.getLogger("embedq")
 
@@ -66,8 +72,33 @@ _decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 _decode_window = msgspec.json.Decoder(tuple[tuple[str, str] | None, str | None]).decode
 
 
-def _window_name(scope: Scope, key: str | None) -> str:
-    return msgspec.json.encode((scope.limit.scope, key)).decode()
+class Computed(NamedTuple):
+    """The results of a message's `limit_key` and `cost` functions."""
+
+    key: str
+    cost: int
+
+
+class _Charge(NamedTuple):
+    """A cost that one rate counts for `period_ms`."""
+
+    scope: Scope
+    meter: Meter
+    account: str | None
+    period_ms: int
+    cost: int
+
+
+def _usage_ops(group: int, charges: Iterable[tuple[_Charge, int]]) -> list[Op]:
+    """Return the operations that store charges, each with its wall-clock time."""
+    totals: Counter[tuple[int, str, int]] = Counter()
+    for (scope, meter, account, period_ms, cost), at in charges:
+        window = window_name(meter.name or scope.limit.scope, account)
+        totals[QUOTA_GROUP if meter.name else group, window, at + period_ms] += cost
+    return [
+        RecordUsage(owner, [Usage(window, cost, expires)])
+        for (owner, window, expires), cost in totals.items()
+    ]
 
 
 class Limiter:
@@ -77,32 +108,44 @@ class Limiter:
         self.limits = tuple(limits)
         self.needs_refill: int | Timeline | None = None
         self.should_retry = False
+        self.group = group
+        #: The limiters of the other groups that use one of this group's quotas.
+        self.peers: list[Limiter] = []
+        self.scopes: dict[tuple[str, str] | None, Scope] = {}
+        self.oversized: dict[int, str] = {}
+        self.wakeups = 0
+        #: The monotonic time of the current claim, and whether it is one and not a check.
+        self.now, self.is_claiming = 0, False
         self._engine = engine
-        self._group = group
         self._index = group.index
         self._scope_headers = sorted({limit.scope[0] for limit in limits if limit.scope})
-        self._scopes: dict[tuple[str, str] | None, Scope] = {}
+        self._meters: list[Meter] = []
         self._running: dict[int, tuple[Scope, str]] = {}
-        #: The monotonic and wall-clock times at which leased messages were counted against a rate.
-        self._charged_at: dict[int, tuple[int, int]] = {}
+        #: The leased messages whose keys are unknown.
+        self._uncounted: dict[int, Scope] = {}
+        #: The monotonic and wall-clock times at which leased messages were counted against rates.
+        self._charged: dict[int, tuple[int, int, list[_Charge]]] = {}
         #: The messages that the backlogs have taken from the tail. Some may have been delivered.
         self._from_tail: set[int] = set()
-        #: The ranks at which leased messages were taken, and those of them that will not start.
-        self._taken_at: dict[int, int] = {}
+        #: The ranks and costs of leased messages, and those of them that will not start.
+        self._taken_at: dict[int, tuple[int, int]] = {}
         self._unstarted: set[int] = set()
         #: Messages that are no longer ready, but may still be in a backlog.
         self._discarded: set[int] = set()
         self._generation = 0  # the index generation for which the state was built
-        self._computed_keys: dict[int, str] = {}  # of messages outside the backlogs
+        self._computed_keys: dict[int, Computed] = {}  # of messages outside the backlogs
         self._keys_deadline: float | None = None
         self._keys_timed_out = False
+        #: Whether the latest claim found nothing, and its waiter if it has one.
+        self._was_empty = False
+        self._waiter: WaitingClaim | None = None
         # The state of the current claim.
+        self._is_searching = False
         self._filled: set[tuple[Scope, str]] = set()  # keys that this prefetch has made full
         self._end_rank = LAST_RANK
-        self._usage: Counter[tuple[Scope, str | None, int]] = Counter()
+        self._usage: list[_Charge] = []
         self._scanned = 0
         self._scanned_rank = -1
-        self._now = 0
 
     def take(
         self, limit: int, now: int, *, prefetch: bool = False
@@ -113,19 +156,30 @@ class Limiter:
         they are counted. A prefetch also ends before a message that waits only for an earlier
         message of the same prefetch, so that the order is that of single claims.
         """
-        self._begin(now)
+        self._is_searching = self.is_claiming = True
+        try:
+            self._begin(now)
+            order = self._select(limit, now, prefetch=prefetch)
+        finally:
+            self._is_searching = self.is_claiming = False
+        self._was_empty, self._waiter = not order, None
+        taken = [(seq, self._index.entries.pop(seq)) for seq in order]
+        fresh = [seq for seq, entry in taken if entry is FRESH]
+        return fresh, [pair for pair in taken if pair[1] is not FRESH], order
+
+    def _select(self, limit: int, now: int, *, prefetch: bool) -> list[int]:
         index = self._index
         order: list[int] = []
         self.needs_refill = index.needs_refill(limit, now)
         if self.needs_refill is not None:
-            return [], [], order
+            return order
         self._scanned_rank = self._rank_before_index()
         suspect = self._allowed_suspect()
         wanted = limit
         if suspect is not None:
             wanted = self._take_suspect(suspect, order, limit, now)
-        elif self._group.isolated:
-            wanted = limit_claim(self._engine, self._group, None, limit)
+        elif self.group.isolated:
+            wanted = limit_claim(self._engine, self.group, None, limit)
         while len(order) < wanted:
             found = self._find(limit, now)
             if found is None:
@@ -134,30 +188,36 @@ class Limiter:
             if scope.is_unlimited:
                 order += self._take_unlimited(scope, wanted - len(order), rank)
                 continue
-            if prefetch and order and scope.has_rate:
+            if prefetch and order and scope.has_rate(key):
                 break
-            order.append(rank & SEQ_MASK)
-            self._charge(order[-1], scope, key, now)
-            self._taken_at[order[-1]] = rank
+            order.append(seq := rank & SEQ_MASK)
+            cost = scope.costs.pop(seq, scope.limit.cost)
+            self._taken_at[seq] = rank, cost
             scope.take(key)
-            if prefetch and scope.has_key_limit and scope.key_is_full(key):
-                self._filled.add((scope, key))
-                if key in scope.backlogs:
-                    self._end_rank = min(self._end_rank, scope.next_rank(key))
-        taken = [(seq, index.entries.pop(seq)) for seq in order]
-        fresh = [seq for seq, entry in taken if entry is FRESH]
-        return fresh, [pair for pair in taken if pair[1] is not FRESH], order
+            self._charge(seq, scope, Computed(key, cost), now)
+            if prefetch and scope.meters:
+                self._limit_prefetch(scope, key)
+        return order
+
+    def _limit_prefetch(self, scope: Scope, key: str) -> None:
+        """End a prefetch before the messages that need the slot that it has just taken."""
+        if not scope.has_slot(None):
+            self._end_rank = -1
+        elif not scope.has_slot(key):
+            self._filled.add((scope, key))
+            if key in scope.backlogs:
+                self._end_rank = min(self._end_rank, scope.next_rank(key))
 
     def _take_suspect(
-        self, suspect: tuple[int, Scope, str], order: list[int], limit: int, now: int
+        self, suspect: tuple[int, Scope, Computed], order: list[int], limit: int, now: int
     ) -> int:
         """Add a crash suspect to `order` unless it must wait, and return the claim's new limit."""
-        seq, scope, key = suspect
-        wanted = limit_claim(self._engine, self._group, seq, limit)
+        seq, scope, computed = suspect
+        wanted = limit_claim(self._engine, self.group, seq, limit)
         if wanted:
             order.append(seq)
             self._index.remove_suspect(seq)
-            self._charge(seq, scope, key, now)
+            self._charge(seq, scope, computed, now)
         return wanted
 
     def _rank_before_index(self) -> int:
@@ -173,10 +233,10 @@ class Limiter:
 
     def _take_unlimited(self, scope: Scope, limit: int, first: int) -> list[int]:
         """Fast path: remove the messages without limits that precede all other allowed ones."""
-        others = (each.first() for each in self._scopes.values() if each is not scope)
+        others = (each.first() for each in self.scopes.values() if each is not scope)
         end = min(self._scanned_rank, self._end_rank, *[found[0] for found in others if found])
         popped = scope.pop_until("", max(first, end), limit)
-        entries, discarded = self._index.entries, self._discarded  # `_is_waiting`, without calls
+        entries, discarded = self._index.entries, self._discarded  # `is_waiting`, without calls
         seqs = [n for rank in popped if (n := rank & SEQ_MASK) in entries and n not in discarded]
         self._running.update(dict.fromkeys(seqs, (scope, "")))
         return seqs
@@ -186,37 +246,48 @@ class Limiter:
         self._begin(now)
         if self._allowed_suspect() is None and self._find(1, now) is None:
             return self.needs_keys
-        self._group.waiters.wake()  # `_begin` may have removed the expiry that a claim waits for
+        self.group.waiters.wake()
         return True
 
     def has_slot(self, seq: int) -> bool:
         """Return whether a run that requests its slot may continue. Claims already count it."""
-        recover_leases(self._engine, self._group)
+        recover_counted_leases(self._engine, self.group)
         self.can_deliver(self._engine.now_ms())  # updates `_running`
         if (own := self._running.get(seq)) is None or own[0].unknown.blocking:
             return False
-        idle = {k.seq for k, v in self._group.waiting_runs.items() if v.slot != "held"}
-        others = sum(each == own for n, each in self._running.items() if n not in idle)
-        return (slots := own[0].limit.concurrency_per_key) is None or others < slots
+        active = [each for limiter in (self, *self.peers) for each in limiter.active_runs()]
+        for meter in own[0].meters:
+            keys = [key for scope, key in active if meter in scope.meters]
+            for account, running in ((None, len(keys)), (own[1], keys.count(own[1]))):
+                slots = meter.allowance(account).concurrency
+                if slots is not None and (running >= slots or meter.uncertain):
+                    return False
+        return True
+
+    def active_runs(self) -> list[tuple[Scope, str]]:
+        """Return the scope and key of each leased message that has its slot."""
+        idle = {k.seq for k, v in self.group.waiting_runs.items() if v.slot != "held"}
+        return [each for seq, each in self._running.items() if seq not in idle]
 
     def usage_ops(self, now: int) -> Sequence[Op]:
         """Return the operations that store the rate usage of the latest `take`."""
-        usage = [
-            Usage(_window_name(scope, key), deliveries, now + period)
-            for (scope, key, period), deliveries in self._usage.items()
-        ]
-        return [RecordUsage(self._group.id, usage)] if usage else ()
+        usage = self._usage
+        return _usage_ops(self.group.id, [(each, now) for each in usage]) if usage else ()
 
     def refund(self, seqs: Iterable[int]) -> Sequence[Op]:
         """Stop counting prefetched messages that will not start, and return the operations."""
-        usage, seqs = [], list(seqs)
+        if not (seqs := list(seqs)):
+            return ()
         self.keep_turns(seqs)
-        for seq in self._charged_at.keys() & seqs:
-            (monotonic, now), (scope, key) = self._charged_at.pop(seq), self._running[seq]
-            for window, name in ((scope.total, None), (scope.per_key, key)):
-                if window.rate and window.remove(monotonic + window.rate.period_ms, name or ""):
-                    usage.append(Usage(_window_name(scope, name), -1, now + window.rate.period_ms))
-        return [RecordUsage(self._group.id, usage)] if usage else ()
+        refunds, now = [], to_ms(self._engine.monotonic())
+        for seq in self._charged.keys() & seqs:
+            monotonic, at, charges = self._charged.pop(seq)
+            for each in charges:
+                expires, rate = monotonic + each.period_ms, each.meter.allowance(each.account).rate
+                if expires > now and rate is not None and rate.period_ms == each.period_ms:
+                    each.meter.refund(each.account, expires, each.cost)
+                    refunds.append((each._replace(cost=-each.cost), at))
+        return _usage_ops(self.group.id, refunds)
 
     def keep_turns(self, seqs: Iterable[int]) -> None:
         """Let the keys of leased messages that will not start keep their turns."""
@@ -225,37 +296,85 @@ class Limiter:
     def next_due(self) -> int | None:
         """Return the time (ms) at which a rate may allow a waiting message, or None."""
         unexamined = self._index.has_ready or self._index.suspects
-        expiries = []
-        for scope in self._scopes.values():
-            window = scope.total if scope.total.is_full() else scope.per_key
-            if window.log and (scope.backlogs or unexamined):
-                expiries.append(window.log[0][0])
-        delays = [expiry - to_ms(self._engine.monotonic()) for expiry in expiries]
+        scopes = (each for each in self.scopes.values() if each.backlogs or unexamined)
+        now = to_ms(self._engine.monotonic())
+        delays = [expiry - now for scope in scopes for expiry in scope.next_expiries()]
         if self._keys_deadline is not None and self.needs_keys:
             delays.append(to_ms(self._keys_deadline - SystemClock.monotonic()) + 1)
         return self._engine.now_ms() + min(delays) if delays else None
 
     def rate_delays(self) -> RateDelays:
         """Return the delays of the limit without a scope, which is that of a batch consumer."""
-        group, index = self._group, self._index
-        if not self._scopes or group.queue.paused or group.isolated or index.suspects:
+        group, index = self.group, self._index
+        if not self.scopes or group.queue.paused or group.isolated or index.suspects:
             return RateDelays()  # no claim can extend a batch, whatever the rates admit
-        now = to_ms(self._engine.monotonic())
-        return self._scopes[None].rate_delays(now, has_unscanned=index.has_ready)
+        scope, now = self.scopes[None], to_ms(self._engine.monotonic())
+        costs = {key: scope.first_cost(key) for key in scope.backlogs}
+        return scope.rate_delays(now, costs, has_unscanned=index.has_ready)
+
+    def demand(self) -> Demand:
+        """Return whether the group's workers would start a message."""
+        group, waiter = self.group, self._waiter
+        if group.queue.paused:
+            return Demand.NONE
+        # A waiter that was woken is not in `waiters` until it has claimed again.
+        has_left = waiter is not None and (waiter.cancelled or waiter.is_abandoned)
+        if self.is_claiming or group.waiters or (self._was_empty and not has_left):
+            return Demand.IDLE
+        return Demand.BUSY if group.leases else Demand.NONE
+
+    def record_waiter(self, waiter: WaitingClaim) -> None:
+        """Record that the latest claim waits for a message."""
+        self._waiter = waiter
+
+    def wake(self) -> None:
+        """Let a waiting claim search again, unless a claim is searching."""
+        if not self._is_searching:
+            self.wakeups += 1
+            self.group.waiters.wake()
+
+    def wake_peers(self) -> None:
+        """Wake the groups that may be waiting for a slot that this group has freed."""
+        for peer in self.peers:
+            if any(each.refused or each.refused_by for each in peer.scopes.values()):
+                peer.wake()
+
+    def peer_groups(self) -> list[GroupState]:
+        """Return the other groups whose leases count against this group's quotas."""
+        return [peer.group for peer in self.peers]
+
+    def detach(self) -> None:
+        """Stop using the quotas, because the group or its limits were removed."""
+        for scope in self.scopes.values():
+            scope.detach()
+        for peer in self.peers:
+            peer.peers.remove(self)
+        self.peers = []
+
+    def undo(self) -> None:
+        """Discard the usage of quotas that a failed commit has not stored."""
+        for limit in self.limits:
+            self._engine.quotas.outdated.update(limit.quotas)
+
+    def notice_removed(self, seqs: set[int]) -> None:
+        """Let the messages behind refused ones proceed if those were removed."""
+        for scope in self.scopes.values():
+            scope.notice_removed(seqs)
 
     def discard(self, seq: int) -> None:
         """Ignore a message that stays in the index. `_scan` removes many in one search."""
         self._discarded.add(seq)
 
-    def _is_waiting(self, seq: int) -> bool:
+    def is_waiting(self, seq: int) -> bool:
+        """Return whether a message in a backlog is still ready."""
         return seq in self._index.entries and seq not in self._discarded
 
     def backlog(self) -> Iterator[int]:
         """Iterate over the seqs in all backlogs."""
         if self._generation == self._index.generation:
-            for scope in self._scopes.values():
+            for scope in self.scopes.values():
                 for ranks in (*scope.backlogs.values(), scope.unknown.ranks()):
-                    yield from filter(self._is_waiting, (rank & SEQ_MASK for rank in ranks))
+                    yield from filter(self.is_waiting, (rank & SEQ_MASK for rank in ranks))
 
     @property
     def holds_tail(self) -> bool:
@@ -265,29 +384,46 @@ class Limiter:
     @property
     def needs_keys(self) -> bool:
         """Whether messages are waiting for a worker to compute their keys."""
-        return any(scope.unknown for scope in self._scopes.values())
+        return any(scope.unknown for scope in self.scopes.values())
 
     def computed_keys(self, waiting: int) -> dict[int, str]:
         """Return the keys of the leased messages, and that of `waiting` if it is found soon."""
-        keys = self._computed_keys | {seq: key for seq, (_, key) in self._running.items()}
-        backlogs = (each.backlogs for each in self._scopes.values() if each.limit.computed_key)
+        keys = {seq: computed.key for seq, computed in self._computed_keys.items()}
+        keys.update((seq, key) for seq, (_, key) in self._running.items())
+        backlogs = (each.backlogs for each in self.scopes.values() if each.limit.computed_key)
         ranks = ((key, rank) for each in backlogs for key, heap in each.items() for rank in heap)
         found = islice(ranks, _KEY_SEARCH)
         keys.update((waiting, key) for key, rank in found if rank & SEQ_MASK == waiting)
-        packed = (each.packed_key(waiting) for each in self._scopes.values())
+        packed = (each.packed_key(waiting) for each in self.scopes.values())
         keys.update((waiting, key) for key in packed if key is not None)
         return keys
 
+    def classify_waiting(self, seq: int) -> tuple[Scope, str | None, int]:
+        """Return the scope of a waiting message, its key if that is known, and its cost."""
+        ((_, scope, key, cost),) = self._classify([seq])
+        key = self.computed_keys(seq).get(seq) if key is None else key
+        return scope, key, scope.cost_of(seq) if cost is None else cost
+
     def key_requests(self) -> list[int]:
         """Return the seqs whose keys are needed first."""
-        return [seq for scope in self._scopes.values() for seq in scope.unknown.request()]
+        return [seq for scope in self.scopes.values() for seq in scope.unknown.request()]
 
-    def set_keys(self, keys: Mapping[int, str]) -> None:
-        """Apply the keys that a worker has computed for `key_requests`."""
-        for scope in self._scopes.values():
-            self._computed_keys |= {seq: keys[seq] for seq in scope.unknown.blocking & keys.keys()}
-            for key, rank in scope.unknown.resolve(keys):
-                scope.add(key, rank)
+    def set_keys(self, computed: Mapping[int, Computed]) -> None:
+        """Apply the keys and costs that a worker has computed for `key_requests`."""
+        for scope in self.scopes.values():
+            blocking = scope.unknown.blocking & computed.keys()
+            ranks = scope.unknown.resolve(computed.keys())
+            self._computed_keys |= {seq: computed[seq] for seq in (*blocking, *ranks)}
+            # A message can have a header with one of the two values.
+            for seq, _, key, cost in self._classify(list(ranks)) if ranks else ():
+                self._add(scope, ranks[seq], key or "", cost)
+                del self._computed_keys[seq]
+        self.wake_peers()
+
+    def _add(self, scope: Scope, rank: int, key: str, cost: int | None) -> None:
+        if cost is not None and scope.limit.computed_cost:
+            scope.costs[rank & SEQ_MASK] = cost
+        scope.add(key, rank)
 
     def expect_keys(self) -> None:
         """Restart the timeout for keys, because a worker that computes them is running."""
@@ -297,7 +433,7 @@ class Limiter:
     def _request_keys(self) -> None:
         if self._keys_deadline is None:
             self._keys_deadline = SystemClock.monotonic() + KEY_TIMEOUT_S
-        self._engine.limit_key_waiters.wake([self._group.id])
+        self._engine.limit_key_waiters.wake([self.group.id])
 
     def _check_keys_deadline(self) -> None:
         """Stop waiting for keys if only consumers that cannot compute them are running."""
@@ -306,89 +442,110 @@ class Limiter:
         elif self._keys_deadline is not None and self._keys_deadline <= SystemClock.monotonic():
             _log.warning(
                 "no worker has computed the limit keys of queue %r for %g s, so the calls without "
-                "a key share one; start a worker on %s whose job declares limit_key",
-                self._group.queue.name,
+                "a key share one, and those without a cost count as 1; start a worker on %s whose "
+                "job declares limit_key",
+                self.group.queue.name,
                 KEY_TIMEOUT_S,
                 self._engine.path,
             )
             self._keys_deadline, self._keys_timed_out = None, True
             while seqs := self.key_requests():
-                self.set_keys(dict.fromkeys(seqs, ""))
+                self.set_keys(dict.fromkeys(seqs, Computed("", 1)))
 
     def _begin(self, now: int) -> None:
         """Start a claim: bring the windows and the running counts up to date."""
         self.needs_refill, self.should_retry = None, False
         self._scanned, self._scanned_rank = 0, -1
-        self._usage.clear()
+        self._usage = []
         self._filled.clear()
         self._end_rank = LAST_RANK
-        self._now = to_ms(self._engine.monotonic())
+        self.now = to_ms(self._engine.monotonic())
+        is_current = self._generation == self._index.generation
+        if self._keys_deadline is not None and self.is_claiming and is_current:
+            self._check_keys_deadline()
+        for scope in self.scopes.values():
+            scope.unknown.blocking.clear()
+            scope.begin()
+        self.count_leases(now)
+        for peer in self.peers:
+            peer.count_leases(now)
+        if self._engine.quotas.outdated:
+            reload_usage(self._engine)
+        for meter in self._meters:
+            meter.expire(self.now)
+
+    def count_leases(self, now: int) -> None:
+        """Bring the running counts up to date with the group's leases."""
         if self._generation != self._index.generation:
             self._rebuild(now)
-        if self._keys_deadline is not None:
-            self._check_keys_deadline()
-        for scope in self._scopes.values():
-            scope.unknown.blocking.clear()
-            scope.total.expire(self._now)
-            for key in scope.per_key.expire(self._now):
-                scope.update(key)
-        leases = leases_with_slots(self._group)
+        leases = leases_with_slots(self.group)
         for seq in self._running.keys() - leases.keys():
             scope, key = self._running.pop(seq)
-            self._charged_at.pop(seq, None)
-            if scope.limit.concurrency_per_key:
-                decrement(scope.running, key, 1)
-            if scope.has_key_limit:
-                scope.update(key)
-            rank = self._taken_at.pop(seq, 0)
+            self._charged.pop(seq, None)
+            self.oversized.pop(seq, None)
+            if scope.meters:
+                scope.count_running(key, -1)
+            rank, cost = self._taken_at.pop(seq, (0, 0))
             if seq in self._unstarted:
                 self._unstarted.remove(seq)
                 scope.restore_turn(key, rank)
-                self._computed_keys[seq] = key  # otherwise later calls could overtake it
-        if len(leases) > len(self._running):
-            self._count_leases(list(leases.keys() - self._running.keys()))
+                self._computed_keys[seq] = Computed(key, cost)  # or later calls could overtake it
+        if len(leases) > len(self._running) or self._uncounted:
+            self._count_new_leases(list(leases.keys() - self._running.keys()))
 
-    def _count_leases(self, seqs: list[int]) -> None:
-        for seq, scope, key in self._classify(seqs):
+    def _count_new_leases(self, seqs: list[int]) -> None:
+        for seq, scope in self._uncounted.items():
+            scope.unknown.blocking.discard(seq)
+        self._uncounted = {}
+        for seq, scope, key, _ in self._classify(seqs):
             if key is None:
+                self._uncounted[seq] = scope
                 scope.unknown.blocking.add(seq)
+                self._request_keys()
             else:
                 self._count_running(seq, scope, key)
+        for scope in self.scopes.values():
+            scope.set_uncertain(is_uncertain=scope in self._uncounted.values())
 
     def _rebuild(self, now: int) -> None:
-        scopes = self._create_scopes((DeliveryLimit(), *self.limits))
-        self._scopes = {scope.limit.scope: scope for scope in scopes}
-        self._running, self._charged_at, self._taken_at, self._unstarted = {}, {}, {}, set()
-        stored = self._engine.store.query(
-            lambda db: limit_queries.stored_usage(db, self._group.id, now)
-        )
-        for name, deliveries, expires in stored:
-            try:
+        for scope in self.scopes.values():
+            scope.detach()
+        by_scope = {limit.scope: limit for limit in (DeliveryLimit(), *self.limits)}
+        self.scopes = {each.limit.scope: each for each in self._create_scopes(by_scope.values())}
+        meters = (meter for scope in self.scopes.values() for meter in scope.meters)
+        self._meters = list(dict.fromkeys(meters))
+        self._running, self._charged, self._taken_at, self._unstarted = {}, {}, {}, set()
+        self._uncounted = {}
+        group = self.group.id
+        stored = self._engine.store.query(lambda db: limit_queries.stored_usage(db, group, now))
+        costs = defaultdict(list)
+        for name, cost, expires in stored:
+            with suppress(msgspec.MsgspecError):  # a damaged row
                 selector, key = _decode_window(name)
-                scope = self._scopes[selector]
-            except (KeyError, msgspec.MsgspecError):
-                continue  # the limit was removed, or the row is damaged
-            window = scope.total if key is None else scope.per_key
-            if window.rate is not None:
-                # The period may have been shortened, or the wall clock may have moved back.
-                remaining = min(expires - now, window.rate.period_ms)
-                window.add(self._now + remaining, key or "", deliveries)
+                costs[selector].append((key, cost, expires - now))
+        for selector, scope in self.scopes.items():
+            if scope.own is not None:
+                scope.own.load(costs[selector], to_ms(self._engine.monotonic()))
         self._generation = self._index.generation
 
-    def _create_scopes(self, limits: Sequence[DeliveryLimit]) -> Iterable[Scope]:
-        return map(Scope, limits)
+    def _create_scopes(self, limits: Iterable[DeliveryLimit]) -> Iterable[Scope]:
+        return [Scope(limit, self, self._quotas_of(limit)) for limit in limits]
 
-    def _classify(self, seqs: list[int]) -> Iterator[tuple[int, Scope, str | None]]:
-        """Yield the scope and key of each message. The key is None if a worker must compute it."""
-        scopes, default = self._scopes, self._scopes[None]
+    def _quotas_of(self, limit: DeliveryLimit) -> list[Meter]:
+        return [self._engine.quotas.get(name).meter for name in limit.quotas]
+
+    def _classify(self, seqs: list[int]) -> Iterator[tuple[int, Scope, str | None, int | None]]:
+        """Yield the scope, key and cost of each message. None is a value that workers compute."""
+        scopes, default = self.scopes, self.scopes[None]
         stored: dict[int, tuple[bytes, str]] = {}
-        if self._scope_headers or default.is_keyed:
+        reads_headers = default.is_keyed or default.limit.computed_cost
+        if self._scope_headers or reads_headers:
             jobs = [scope[1] for scope in scopes if scope and scope[0] == JOB_HEADER]
             stored = self._engine.store.query(lambda db: limit_queries.headers_of(db, seqs, jobs))
-        is_plain = not default.is_keyed and all(scope is None or scope[1] for scope in scopes)
+        is_plain = not reads_headers and all(scope is None or scope[1] for scope in scopes)
         for seq in seqs:
             if is_plain and seq not in stored:  # a fast path for the usual case
-                yield seq, default, ""
+                yield seq, default, "", default.limit.cost
                 continue
             encoded, job = stored.get(seq, (b"", ""))
             try:
@@ -400,47 +557,53 @@ class Limiter:
             scope = default
             for name in self._scope_headers:
                 scope = scopes.get((name, headers.get(name, "")), scope)
-            key = headers.get(scope.limit.key_header) if scope.is_keyed else ""
-            yield seq, scope, self._missing_key(seq, scope) if key is None else key
+            limit = scope.limit
+            key = headers.get(limit.key_header) if scope.is_keyed else ""
+            if key is None and not limit.computed_key:
+                key = ""
+            cost = stored_cost(headers) if limit.computed_cost else limit.cost
+            if (key is None or cost is None) and (computed := self._computed(seq)) is not None:
+                key = computed.key if key is None else key
+                cost = computed.cost if cost is None else cost
+            yield seq, scope, key, cost
 
-    def _missing_key(self, seq: int, scope: Scope) -> str | None:
-        if not scope.limit.computed_key or self._keys_timed_out:
-            return ""
-        if seq not in self._computed_keys:
-            self._request_keys()
-        return self._computed_keys.get(seq)
+    def _computed(self, seq: int) -> Computed | None:
+        return self._computed_keys.get(seq, Computed("", 1) if self._keys_timed_out else None)
 
-    def _allowed_suspect(self) -> tuple[int, Scope, str] | None:
-        """Return the seq, scope and key of the next crash suspect, if it can be delivered."""
-        if (seq := next_suspect(self._engine, self._group)) is None:
+    def _allowed_suspect(self) -> tuple[int, Scope, Computed] | None:
+        """Return the seq, scope, key and cost of the next crash suspect, if it can start."""
+        if (seq := next_suspect(self._engine, self.group)) is None:
             return None
-        ((_, scope, key),) = self._classify([seq])
-        if key is None:
+        ((_, scope, key, cost),) = self._classify([seq])
+        if key is None or cost is None:
             scope.unknown.blocking.add(seq)
-        if key is None or scope.unknown.blocking:
+            self._request_keys()
             return None
-        return None if scope.total.is_full() or scope.key_is_full(key) else (seq, scope, key)
+        if scope.unknown.blocking or not scope.admits_suspect(seq, key, cost):
+            return None
+        return seq, scope, Computed(key, cost)
 
     def _find(self, limit: int, now: int) -> tuple[int, Scope, str] | None:
         """Return the first allowed message, scanning the index until none can precede it."""
-        while not all(scope.total.is_full() for scope in self._scopes.values()):
+        while True:
             best = self._first_in_backlogs()
+            scopes = self.scopes.values()
+            if best is None and all(each.blocked_rank <= self._scanned_rank for each in scopes):
+                return None
             if best is not None and best[0] > self._end_rank:
                 best = None
             if (self._end_rank if best is None else best[0]) <= self._scanned_rank:
                 return best
             if self._scanned >= _SCAN_BATCH + limit:
                 self.should_retry = True
-                break
+                return None
             if not self._scan(limit, now):
                 return best if self.needs_refill is None else None
-        return None
 
     def _first_in_backlogs(self) -> tuple[int, Scope, str] | None:
         best = None
-        for scope in self._scopes.values():
-            while (first := scope.first()) and not self._is_waiting(first[0] & SEQ_MASK):
-                scope.pop(first[1])  # settled by id, or discarded
+        for scope in self.scopes.values():
+            first = scope.first()
             if first is not None and (best is None or first[0] < best[0]):
                 best = first[0], scope, first[1]
         return best
@@ -471,42 +634,53 @@ class Limiter:
         """Add messages that were taken from the index. `places` orders those from its tail."""
         index = self._index
         if self._discarded and not self._discarded.isdisjoint(moved):
-            for scope in self._scopes.values():
+            for scope in self.scopes.values():
                 scope.discard(self._discarded)
             self._discarded = set()
         index.entries.update(moved)
         self._from_tail = {n for n in self._from_tail if n in index.entries and n not in moved}
         self._from_tail.update(places.keys() & moved.keys())
         self._scanned += len(moved)
-        for seq, scope, key in self._classify(list(moved)):
+        for seq, scope, key, cost in self._classify(list(moved)):
             rank = rank_of(moved[seq].priority, places.get(seq, seq), seq)
             self._scanned_rank = max(self._scanned_rank, rank)
-            if key is None:
+            if key is None or cost is None:
                 scope.unknown.add(rank)
+                self._request_keys()
                 continue
-            scope.add(key, rank)
+            self._add(scope, rank, key, cost)
             if self._filled and (scope, key) in self._filled:
                 self._end_rank = min(self._end_rank, scope.next_rank(key))
-        kept = (n for n in self._computed_keys if n in index.entries or n in self._group.leases)
+        kept = (n for n in self._computed_keys if n in index.entries or n in self.group.leases)
         self._computed_keys = {n: self._computed_keys[n] for n in kept if n not in moved}
 
     def _count_running(self, seq: int, scope: Scope, key: str) -> None:
         self._running[seq] = scope, key
-        if scope.limit.concurrency_per_key:
-            scope.running[key] += 1
+        if scope.meters:
+            scope.count_running(key, 1)
         self._computed_keys.pop(seq, None)
 
-    def _charge(self, seq: int, scope: Scope, key: str, now: int) -> None:
+    def _charge(self, seq: int, scope: Scope, computed: Computed, now: int) -> None:
+        key, cost = computed
         self._count_running(seq, scope, key)
-        if not scope.has_rate:
+        if not scope.meters:
             return
+        scope.withdraw(key)
+        if cost > 1 and (problem := scope.excess(key, cost)):
+            self.oversized[seq] = problem
+            return
+        charges = [
+            _Charge(scope, meter, account, rate.period_ms, cost)
+            for meter in scope.meters
+            for account, rate in meter.rates(key)
+        ]
         # The index keeps cancelled and expired messages until a claim drops them.
-        if self._engine.store.query(lambda db: limit_queries.is_deliverable(db, seq, now)):
-            self._charged_at[seq] = self._now, now
-            for window, name in ((scope.total, None), (scope.per_key, key)):
-                if window.rate is not None:
-                    window.add(self._now + window.rate.period_ms, name or "", 1)
-                    self._usage[scope, name, window.rate.period_ms] += 1
+        is_deliverable = partial(limit_queries.is_deliverable, seq=seq, now=now)
+        if cost and charges and self._engine.store.query(is_deliverable):
+            self._charged[seq] = self.now, now, charges
+            self._usage += charges
+            for _, meter, account, period_ms, _ in charges:
+                meter.window(account).add(self.now + period_ms, account or "", cost)
 
 
 class FairLimiter(Limiter):
@@ -528,7 +702,7 @@ class FairLimiter(Limiter):
         """Remove up to `limit` messages in the order of their turns."""
         fresh, others, order = super().take(limit, now, prefetch=prefetch)
         if not self._is_scanning and self._scanned_rank == LAST_RANK:  # in all priorities
-            for scope in self._scopes.values():
+            for scope in self.scopes.values():
                 if isinstance(scope, FairScope):
                     scope.forget_idle_keys()
         return fresh, others, order
@@ -537,19 +711,20 @@ class FairLimiter(Limiter):
         if self._is_scanning and (self.should_retry or self.needs_refill is not None):
             self._scan_total += self._scanned
         else:
-            self._puts_before_scan, self._scan_total = self._group.queue.puts, 0
+            self._puts_before_scan, self._scan_total = self.group.queue.puts, 0
         self._is_scanning = True
         super()._begin(now)
 
-    def _create_scopes(self, limits: Sequence[DeliveryLimit]) -> Iterable[Scope]:
+    def _create_scopes(self, limits: Iterable[DeliveryLimit]) -> Iterable[Scope]:
         rng = Random(self._engine.store.epoch)  # noqa: S311 - reproducible in tests
         numbers, recovered_seq = count(FIRST_TURN), self._index.recovered_seq
         shared = Turns(numbers, rng, recovered_seq)
         for limit in limits:
+            quotas = self._quotas_of(limit)
             if limit.fair:
-                yield FairScope(limit, self._index, Turns(numbers, rng, recovered_seq))
+                yield FairScope(limit, self, quotas, Turns(numbers, rng, recovered_seq))
             else:
-                yield SharedTurnScope(limit, self._index, shared)
+                yield SharedTurnScope(limit, self, quotas, shared)
 
     def _find(self, limit: int, now: int) -> tuple[int, Scope, str] | None:
         """Return the message whose turn it is, after scanning the whole of its priority."""
@@ -561,7 +736,7 @@ class FairLimiter(Limiter):
 
     def _scan_priority(self, limit: int, now: int) -> bool:
         """Continue the scan, and return whether the claim may deliver the next turn."""
-        while not all(scope.total.is_full() for scope in self._scopes.values()):
+        while True:
             best = self._first_in_backlogs() if self._scanned_rank >= 0 else None
             if best is not None and self._is_priority_scanned(best[0], now):
                 return True
@@ -573,10 +748,9 @@ class FairLimiter(Limiter):
                 self._scanned_rank = LAST_RANK
                 return True
             if best is None or not self._is_outpaced():
-                break
+                return False
             _, scope, key = best
             return scope.backlogs[key][0] <= self._scanned_rank  # the key keeps its order
-        return False
 
     def _is_priority_scanned(self, rank: int, now: int) -> bool:
         index = self._index
@@ -585,7 +759,7 @@ class FairLimiter(Limiter):
 
     def _is_outpaced(self) -> bool:
         """Return whether producers are so fast that the scan may never end."""
-        puts = self._group.queue.puts - self._puts_before_scan
+        puts = self.group.queue.puts - self._puts_before_scan
         return puts > max(_FAIR_SCAN_BATCH, (self._scan_total + self._scanned) // 2)
 
 
@@ -597,86 +771,7 @@ def leases_with_slots(group: GroupState) -> dict[int, Lease]:
     return {seq: lease for seq, lease in group.leases.items() if lease not in returned}
 
 
-def limits_of(group: GroupState) -> tuple[DeliveryLimit, ...]:
-    """Return a group's limits."""
-    limiter = group.index.limiter
-    return () if limiter is None else limiter.limits
-
-
-def rate_delays(engine: Core, group: GroupState) -> RateDelays:
-    """Implement `Admin.rate_delays`."""
-    with engine.writer.entry, engine.writer.lock:
-        if isinstance(limiter := group.index.limiter, Limiter):
-            return limiter.rate_delays()
-    return RateDelays()
-
-
-def _install(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
-    index = group.index
-    if isinstance(index.limiter, FairLimiter):
-        rebuild_index(engine, group)  # its backlogs can hold millions of messages
-    elif index.limiter is not None:
-        for seq in list(index.limiter.backlog()):
-            entry = index.entries[seq]
-            index.requeue(seq, Entry() if entry is FRESH else entry)
-    kind = FairLimiter if any(limit.fair for limit in limits) else Limiter
-    index.limiter = kind(engine, group, limits) if limits else None
-    group.is_watched = True
-
-
-def load_limits(engine: Core) -> None:
-    """Apply the stored limits. Requires the writer lock once the engine is open."""
-    stored = engine.store.query(limit_queries.stored_limits)
-    for group in engine.groups():
-        try:
-            encoded = stored.get(group.id, "[]")
-            limits = msgspec.json.decode(encoded, type=tuple[DeliveryLimit, ...])
-        except (msgspec.MsgspecError, TypeError) as error:
-            _log.warning("ignoring the damaged limits of %r: %s", group, error)
-            continue
-        if limits != limits_of(group):
-            group.index.recovered_seq = engine.store.last_seq
-            _install(engine, group, limits)
-
-
-class _SetLimitsTask(Task):
-    __slots__ = ("_engine", "_group", "_limits")
-
-    exclusive = True  # a claim must be prepared and applied under the same limits
-
-    def __init__(self, engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
-        super().__init__(64)
-        self._engine = engine
-        self._group = group
-        self._limits = limits
-
-    def prepare(self) -> Sequence[Op]:
-        encoded = msgspec.json.encode(self._limits).decode() if self._limits else None
-        return (SaveLimits(self._group.id, encoded),)
-
-    def apply(self) -> None:
-        engine, group = self._engine, self._group
-        previous = limits_of(group)
-        _install(engine, group, self._limits)
-        recover_leases(engine, group)
-        group.waiters.wake_all()  # their claims may allow a direct handoff
-        group.queue.joiners.wake_all()
-        engine.recalls.recall(group.queue.id)
-        if not set(previous) <= set(self._limits):
-            old, new = (", ".join(map(str, each)) or "none" for each in (previous, self._limits))
-            changes = f"the limits of group {group.name!r}: {old} -> {new}"
-            engine.events.emit("settings_changed", queue=group.queue.name, changes=changes)
-
-
-def set_limits(engine: Core, group: GroupState, limits: Sequence[DeliveryLimit]) -> None:
-    """Store and apply a group's limits, replacing the previous ones."""
-    if len({limit.scope for limit in limits}) < len(limits):
-        raise InvalidOption(
-            f"group {group.name!r} was given several limits for the same messages",
-            hint="combine them into one limit",
-        )
-    if set(limits) != set(limits_of(group)):
-        commit_recorded(engine, _SetLimitsTask(engine, group, limits))
-    elif isinstance(limiter := group.index.limiter, Limiter):
-        with engine.writer.entry, engine.writer.lock:
-            limiter.expect_keys()
+def reload_usage(engine: Core) -> None:
+    """Load the usage of the outdated quotas. No commit that changes it may be in progress."""
+    now = to_ms(engine.monotonic())
+    engine.store.query(lambda db: engine.quotas.load_usage(db, engine.now_ms(), now))

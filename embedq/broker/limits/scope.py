@@ -1,23 +1,25 @@
-"""The usage and the waiting messages of one limit. All access requires the writer lock."""
+"""The waiting messages of one limit. All access requires the writer lock."""
 
 from __future__ import annotations
 
 import heapq
-import math
 from array import array
 from bisect import bisect_left
-from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from random import Random
 from typing import Final
 
-from embedq.broker.limits.options import DeliveryLimit, Rate, RateDelays
-from embedq.broker.ready import FRESH, PRIORITY_LEVELS, ReadyIndex
+from embedq.broker.limits.gate import Gate, GateOwner
+from embedq.broker.limits.meter import Meter
+from embedq.broker.limits.options import DeliveryLimit
+from embedq.broker.ready import FRESH, PRIORITY_LEVELS
 
 _SEQ_BITS: Final = 64
 SEQ_MASK: Final = (1 << _SEQ_BITS) - 1
 #: Sorts after the rank of every message.
 LAST_RANK: Final = PRIORITY_LEVELS << 2 * _SEQ_BITS
+NOT_BLOCKED: Final = LAST_RANK + 1
 #: The bits of a rank that order the messages of one priority.
 _POSITION_BITS: Final = 2 * _SEQ_BITS
 POSITION_MASK: Final = (1 << _POSITION_BITS) - 1
@@ -37,11 +39,9 @@ def rank_of(priority: int, place: int, seq: int) -> int:
     return ((PRIORITY_LEVELS - 1 - priority) << _SEQ_BITS | place) << _SEQ_BITS | seq
 
 
-def decrement(counts: Counter[str], key: str, amount: int) -> None:
-    """Subtract from a count, and delete it at zero."""
-    counts[key] -= amount
-    if not counts[key]:
-        del counts[key]
+def level_of(rank: int) -> int:
+    """Return a number that is lower for a higher priority."""
+    return rank >> _POSITION_BITS
 
 
 def _discard(ranks: list[int], seqs: set[int]) -> bool:
@@ -53,42 +53,8 @@ def _discard(ranks: list[int], seqs: set[int]) -> bool:
     return is_present
 
 
-class _Window:
-    """The deliveries of the latest period, by key. Times are monotonic milliseconds."""
-
-    def __init__(self, rate: Rate | None) -> None:
-        self.rate = rate
-        self.log: deque[tuple[int, str, int]] = deque()  # expiry, key, deliveries
-        self._used: Counter[str] = Counter()
-
-    def is_full(self, key: str = "") -> bool:
-        return self.rate is not None and self._used[key] >= self.rate.count
-
-    def add(self, expires: int, key: str, deliveries: int) -> None:
-        self.log.append((expires, key, deliveries))
-        self._used[key] += deliveries
-
-    def remove(self, expires: int, key: str) -> bool:
-        """Undo the `add` of one delivery. Return False if it has already expired."""
-        try:
-            self.log.remove((expires, key, 1))
-        except ValueError:
-            return False
-        decrement(self._used, key, 1)
-        return True
-
-    def expire(self, now: int) -> set[str]:
-        """Drop expired deliveries and return their keys."""
-        keys = set()
-        while self.log and self.log[0][0] <= now:
-            _, key, deliveries = self.log.popleft()
-            decrement(self._used, key, deliveries)
-            keys.add(key)
-        return keys
-
-
 class UnknownKeys:
-    """The messages of a scope whose limit key a worker has yet to compute."""
+    """The messages of a scope whose limit key or cost a worker has yet to compute."""
 
     def __init__(self) -> None:
         #: Leased messages and crash suspects. Each may hold a slot of any key.
@@ -117,7 +83,7 @@ class UnknownKeys:
     def discard(self, seqs: set[int]) -> None:
         """Remove the waiting messages that are present."""
         _discard(self._ranks, seqs)
-        self.resolve(dict.fromkeys(seqs, ""))
+        self.resolve(seqs)
 
     def request(self) -> list[int]:
         """Return the seqs whose keys are needed first."""
@@ -126,51 +92,44 @@ class UnknownKeys:
             self._requested[rank & SEQ_MASK] = rank
         return [*self.blocking, *self._requested]
 
-    def resolve(self, keys: Mapping[int, str]) -> list[tuple[str, int]]:
-        """Remove the messages in `keys`. Return the key and rank of the waiting ones."""
-        self.blocking.difference_update(keys)
-        seqs = sorted(keys.keys() & self._requested.keys())
-        resolved = [(keys[seq], self._requested.pop(seq)) for seq in seqs]
+    def resolve(self, seqs: Collection[int]) -> dict[int, int]:
+        """Remove messages, and return the ranks of the waiting ones by seq."""
+        self.blocking.difference_update(seqs)
+        resolved = {seq: self._requested.pop(seq) for seq in sorted(self._requested.keys() & seqs)}
         self._first = min([LAST_RANK, *self._ranks[:1], *self._requested.values()])
         return resolved
 
 
-class Scope:
-    """The usage and the backlogs of the messages that one `DeliveryLimit` selects."""
+class Scope(Gate):
+    """The backlogs of the messages that one `DeliveryLimit` selects."""
 
-    def __init__(self, limit: DeliveryLimit) -> None:
-        self.limit = limit
-        self.has_key_limit = bool(limit.rate_per_key or limit.concurrency_per_key)
-        self.is_keyed = self.has_key_limit or limit.fair
-        self.has_rate = bool(limit.rate or limit.rate_per_key)
+    def __init__(self, limit: DeliveryLimit, owner: GateOwner, quotas: list[Meter]) -> None:
+        super().__init__(limit, owner, quotas)
+        has_key_limit = limit.rate_per_key or limit.concurrency_per_key
+        self.is_keyed = bool(has_key_limit or limit.fair or quotas)
         #: Whether consecutive messages can be taken together, without counting them.
-        self.is_unlimited = not (self.is_keyed or self.has_rate)
+        self.is_unlimited = not (self.is_keyed or self.meters)
         self.unknown = UnknownKeys()
-        self.total = _Window(limit.rate)
-        self.per_key = _Window(limit.rate_per_key)
-        self.running: Counter[str] = Counter()
         #: A non-empty heap of ranks for each key.
         self.backlogs: dict[str, list[int]] = {}
-        #: A heap with the first rank of every key that has capacity, and outdated items.
+        #: The computed costs of the messages in the backlogs, by seq.
+        self.costs: dict[int, int] = {}
+        #: The message behind which all others wait, according to the latest `first`.
+        self.blocked_rank = NOT_BLOCKED
+        #: A heap with the first rank of every key that is not refused, and outdated items.
         self._candidates: list[tuple[int, str]] = []
 
-    def key_is_full(self, key: str) -> bool:
-        """Return whether a key has reached its concurrency limit or its rate."""
-        slots = self.limit.concurrency_per_key
-        return (slots is not None and self.running[key] >= slots) or self.per_key.is_full(key)
+    def cost_of(self, seq: int) -> int:
+        """Return the cost of a message in the backlogs."""
+        return self.costs.get(seq, self.limit.cost)
 
-    def rate_delays(self, now: int, *, has_unscanned: bool) -> RateDelays:
-        """Return when the rates next admit a message. An unscanned message can have any key."""
-        any_at = now
-        if self.total.is_full():
-            any_at = max(now, self.total.log[0][0])
-        due_at = math.inf
-        if has_unscanned or not all(map(self.per_key.is_full, self.backlogs)):
-            due_at = any_at
-        elif self.backlogs:
-            expiries = (expiry for expiry, key, _ in self.per_key.log if key in self.backlogs)
-            due_at = max(any_at, next(expiries))
-        return RateDelays((any_at - now) / 1000, (due_at - now) / 1000)
+    def first_cost(self, key: str) -> int:
+        """Return the cost of a key's first message."""
+        return self.cost_of(self.backlogs[key][0] & SEQ_MASK)
+
+    def count_waiting(self, key: str) -> int:
+        """Return the number of a key's messages, including some that were removed."""
+        return len(self.backlogs.get(key, ()))
 
     def add(self, key: str, rank: int) -> None:
         """Add a waiting message."""
@@ -182,10 +141,13 @@ class Scope:
     def discard(self, seqs: set[int]) -> None:
         """Remove the waiting messages that are present."""
         self.unknown.discard(seqs)
+        for seq in self.costs.keys() & seqs:
+            del self.costs[seq]
         for key in [key for key, ranks in self.backlogs.items() if _discard(ranks, seqs)]:
             self._dropped(key)
 
     def _dropped(self, key: str) -> None:
+        self.withdraw(key)
         self._shortened(key)
 
     def _shortened(self, key: str) -> None:
@@ -197,27 +159,44 @@ class Scope:
         """Return the rank by which the first message of a key competes with other keys."""
         return self.backlogs[key][0]
 
+    def _candidate_rank(self, key: str) -> int:
+        return self.backlogs[key][0]
+
     def update(self, key: str) -> None:
         """Reconsider a key whose capacity or first message has changed."""
-        if key in self.backlogs and not self.key_is_full(key):
-            heapq.heappush(self._candidates, (self.backlogs[key][0], key))
+        super().update(key)
+        if key in self.backlogs:
+            heapq.heappush(self._candidates, (self._candidate_rank(key), key))
 
     def first(self) -> tuple[int, str] | None:
-        """Return the rank and key of the first message that the limits allow."""
-        while self._candidates and not self.total.is_full():
-            rank, key = self._candidates[0]
-            if (
-                key in self.backlogs
-                and self.backlogs[key][0] == rank
-                and not self.key_is_full(key)
-            ):
-                return None if self.unknown.precede(rank) else (rank, key)
-            heapq.heappop(self._candidates)
+        """Return the rank and key of the first message that the limits allow.
+
+        A message that the limits of its key refuse is skipped. No message overtakes one that the
+        limits of all keys refuse, because cheap messages would starve an expensive one.
+        """
+        candidates = self._candidates
+        self.blocked_rank = -1 if self.suspect_waits else NOT_BLOCKED
+        while candidates and not self.suspect_waits:
+            rank, key = candidates[0]
+            if key not in self.backlogs or self._candidate_rank(key) != rank:
+                heapq.heappop(candidates)
+            elif not self.owner.is_waiting(seq := rank & SEQ_MASK):
+                self._drop_first(key)
+            elif not self.meters or self.admits(seq, key, self.cost_of(seq), level_of(rank)):
+                return None if self._awaits_keys(rank) else (rank, key)
+            elif key in self.refused:
+                heapq.heappop(candidates)
+            else:
+                self.blocked_rank = rank
+                break
         return None
 
-    def pop(self, key: str) -> None:
-        """Remove the first message of a key, which is no longer waiting."""
-        heapq.heappop(self.backlogs[key])
+    def _awaits_keys(self, rank: int) -> bool:
+        return self.unknown.precede(rank)
+
+    def _drop_first(self, key: str) -> None:
+        """Remove the first message of a key, which was settled by id or discarded."""
+        self.costs.pop(heapq.heappop(self.backlogs[key]) & SEQ_MASK, None)
         self._dropped(key)
 
     def take(self, key: str) -> None:
@@ -294,10 +273,12 @@ class PackedScope(Scope):
     and in `ReadyIndex.packed`, instead of in `backlogs` and `ReadyIndex.entries`.
     """
 
-    def __init__(self, limit: DeliveryLimit, index: ReadyIndex, turns: Turns) -> None:
-        super().__init__(limit)
+    def __init__(
+        self, limit: DeliveryLimit, owner: GateOwner, quotas: list[Meter], turns: Turns
+    ) -> None:
+        super().__init__(limit, owner, quotas)
         self.is_unlimited = False  # each message uses a turn
-        self._index = index
+        self._index = owner.group.index
         self._turns = turns
         #: Ascending seqs for each key, including those that were discarded since.
         self._packed: dict[str, array[int]] = {}
@@ -315,6 +296,10 @@ class PackedScope(Scope):
                 return
         super().add(key, rank)
 
+    def count_waiting(self, key: str) -> int:
+        """Return the number of a key's messages, including the packed ones."""
+        return super().count_waiting(key) + len(self._packed.get(key, ()))
+
     def packed_key(self, seq: int) -> str | None:
         """Return the key of a packed message."""
         for key, packed in self._packed.items():
@@ -327,16 +312,16 @@ class PackedScope(Scope):
         backlog, packed, index = self.backlogs[key], self._packed.get(key), self._index
         while packed and (not backlog or backlog[0] > _FRESH_RANK + packed[0] * _FRESH_STEP):
             count = _UNPACKED + len(packed) // 256  # each deletion moves the rest of the array
-            for seq in filter(index.packed.discard, packed[:count]):
-                index.entries[seq] = FRESH
-                heapq.heappush(backlog, _FRESH_RANK + seq * _FRESH_STEP)
+            for seq in packed[:count]:
+                if index.packed.discard(seq):
+                    index.entries[seq] = FRESH
+                    heapq.heappush(backlog, _FRESH_RANK + seq * _FRESH_STEP)
+                elif seq not in index.entries:  # otherwise it was rescheduled and added again
+                    self.costs.pop(seq, None)
             del packed[:count]
             if not packed:
                 del self._packed[key]
-        if backlog:
-            self.update(key)
-        else:
-            del self.backlogs[key]
+        super()._shortened(key)
 
 
 class SharedTurnScope(PackedScope):
@@ -364,8 +349,10 @@ class SharedTurnScope(PackedScope):
 class FairScope(PackedScope):
     """A scope whose keys take turns."""
 
-    def __init__(self, limit: DeliveryLimit, index: ReadyIndex, turns: Turns) -> None:
-        super().__init__(limit, index, turns)
+    def __init__(
+        self, limit: DeliveryLimit, owner: GateOwner, quotas: list[Meter], turns: Turns
+    ) -> None:
+        super().__init__(limit, owner, quotas, turns)
         #: Keys that may have a number and no message. A scan can still find one for them.
         self._idle: set[str] = set()
 
@@ -373,25 +360,11 @@ class FairScope(PackedScope):
         """Return the rank of a key's first message in the key's turn."""
         return self._turns.rank(key, self.backlogs[key][0])
 
-    def update(self, key: str) -> None:
-        """Reconsider a key. A key without capacity keeps its number."""
-        if backlog := self.backlogs.get(key):
-            rank = self._turns.rank(key, backlog[0])
-            if not (self.has_key_limit and self.key_is_full(key)):
-                heapq.heappush(self._candidates, (rank, key))
+    def _candidate_rank(self, key: str) -> int:
+        return self._turns.rank(key, self.backlogs[key][0])  # a refused key keeps its number
 
-    def first(self) -> tuple[int, str] | None:
-        """Return the rank and key of the first turn that the limits allow."""
-        candidates = self._candidates
-        while candidates and not (self.has_rate and self.total.is_full()):
-            rank, key = candidates[0]
-            backlog = self.backlogs.get(key)
-            is_full = self.has_key_limit and self.key_is_full(key)
-            if backlog and not is_full and self._turns.rank(key, backlog[0]) == rank:
-                may_be_full = self.unknown.blocking and self.limit.concurrency_per_key
-                return None if may_be_full else (rank, key)
-            heapq.heappop(candidates)
-        return None
+    def _awaits_keys(self, rank: int) -> bool:  # noqa: ARG002
+        return bool(self.unknown.blocking and self.limit.concurrency_per_key)
 
     def take(self, key: str) -> None:
         """Remove the first message of a key, and end the key's turn."""
@@ -400,7 +373,7 @@ class FairScope(PackedScope):
         self._shortened(key)
 
     def _dropped(self, key: str) -> None:
-        self._shortened(key)
+        super()._dropped(key)
         self._idle.add(key)
 
     def restore_turn(self, key: str, rank: int) -> None:

@@ -160,15 +160,14 @@ def group_stats(engine: Core, group: GroupState) -> GroupStats:
 
 
 def _group_stats(engine: Core, group: GroupState, counts: GroupCounts) -> GroupStats:
-    index, suspended = group.index, _suspended(engine, group)
+    suspended = _suspended(engine, group)
     oldest_s, overdue_s = _group_ages(engine, group, counts)
     failures = group.consecutive_failures
     return GroupStats(
         suspended=suspended,
         name=group.name,
         waiting=counts.waiting,
-        delayed=suspended
-        + sum(len(line.due_times) for line in (index.delayed, index.retries, index.keyed)),
+        delayed=suspended + group.index.count_delayed(),
         leased=counts.leased,
         delivered=counts.delivered,
         acked=counts.acked,

@@ -12,6 +12,7 @@ from embedq.access.observer import NO_RESPONSE
 from embedq.access.view import StoreView, View
 from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
 from embedq.broker.limits.options import Rate
+from embedq.broker.limits.refusals import Refusal
 from embedq.broker.stalls import START_HINT
 from embedq.errors import short_repr
 from embedq.ids import MessageIds
@@ -211,6 +212,8 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     if blocker.kind in {"wait", "step_retry"}:
         current: list[Parts] = [[text] for text, is_latest in record.warnings.items() if is_latest]
         return _join([_waits_clause(record.waits), *current], "; ")
+    if blocker.quota is not None:
+        return _quota_clause(blocker.quota)
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
     retry = "the retry"
@@ -242,6 +245,19 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     if blocker.has_timed_out:
         return [*clauses[blocker.kind], f" (that job {_TIMED_OUT})"]
     return clauses[blocker.kind]
+
+
+def _quota_clause(refusal: Refusal) -> Parts:
+    quota, until = f"quota {refusal.quota!r}", Time(refusal.until or 0)
+    for_key = " for the job's key" if refusal.is_per_key else ""
+    limit = _rate(refusal.limit) if isinstance(refusal.limit, Rate) else refusal.limit
+    clauses: dict[str, Parts] = {
+        "hold": [f"{quota} is on hold{for_key} until ", until],
+        "rate": [f"{quota} has reached its rate of {limit}{for_key} until ", until],
+        "concurrency": [f"{quota} has reached its concurrency of {limit}{for_key}"],
+        "turn": [f"earlier calls are waiting for {quota}"],
+    }
+    return clauses[refusal.kind]
 
 
 def _waits_clause(waits: list[WaitRecord]) -> Parts:

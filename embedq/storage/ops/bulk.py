@@ -10,6 +10,7 @@ import msgspec
 from embedq.storage.database import Connection
 from embedq.storage.dialect import RATE_USAGE_KEY, lookup
 from embedq.storage.ops.base import Op, Transaction
+from embedq.storage.read.limits import QUOTA_GROUP
 
 
 class RowFilter(NamedTuple):
@@ -34,6 +35,7 @@ _USAGE: Final = ("rate_usage", RATE_USAGE_KEY.split(",", 2))
 EXPIRED_ROWS: Final = (
     RowFilter("dedup", ["queue", "key", "+expires"], "dedup WHERE expires<=? ORDER BY expires"),
     RowFilter(*_USAGE, f"consumer_group g {lookup('rate_usage', 'grp=g.id AND expires<=?')}"),
+    RowFilter(*_USAGE, f"rate_usage WHERE grp={QUOTA_GROUP} AND expires<=?"),
     RowFilter("sink", ["queue", "name", "expires"], "sink WHERE expires<=?"),
 )
 #: The parameter of these filters is the id of a queue.

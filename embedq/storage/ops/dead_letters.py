@@ -395,7 +395,7 @@ class Redrive(Op, msgspec.Struct):
     put_at: int
     seqs: list[int | None] = msgspec.field(default_factory=list)
     body: bytes | None = None  # replaces the stored body
-    outdated_header: str | None = None  # is removed
+    outdated_headers: list[str] = []  # are removed
     #: See `unique_holder`.
     prefetched: dict[int, bool] = {}
     is_last: job_queries.IsLastAttempt | None = None
@@ -448,8 +448,8 @@ class Redrive(Op, msgspec.Struct):
         body = letter.body if self.body is None else self.body
         headers = {} if letter.headers is None else _decode_headers(letter.headers)
         headers.pop(CANCELLED_HEADER, None)
-        if self.outdated_header is not None:
-            headers.pop(self.outdated_header, None)
+        for name in self.outdated_headers:
+            headers.pop(name, None)
         encoded = msgspec.msgpack.encode(headers | {REDRIVEN_FROM: origin})
         message = Stored(
             seq=tx.take_seqs(1),

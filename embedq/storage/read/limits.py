@@ -18,12 +18,15 @@ from embedq.storage.dialect import (
     lookup,
 )
 
+#: Takes the place of a group id in the usage of shared quotas.
+QUOTA_GROUP: Final = 0
+
 _LISTED: Final = f"FROM {listed()} {lookup('msg m', 'm.seq=j.value')}"
 _HEADERS: Final = as_blob(json_list("seq", as_hex("headers"), "name"))
 
 
 class Usage(NamedTuple):
-    """A number of deliveries that count against a rate `window` until `expires` (ms)."""
+    """The cost of deliveries that counts against a rate `window` until `expires` (ms)."""
 
     window: str
     deliveries: int
@@ -35,6 +38,19 @@ def stored_limits(connection: Connection) -> dict[int, str]:
     return dict(
         connection.execute("SELECT id,limits FROM consumer_group WHERE limits IS NOT NULL")
     )
+
+
+def stored_limits_by_queue(connection: Connection) -> list[tuple[str, str]]:
+    """Return the queue name and the encoded limits of each group that has any."""
+    return connection.execute(
+        f"SELECT q.name,limits FROM consumer_group g {lookup('queue q', 'q.id=g.queue')} "
+        "WHERE limits IS NOT NULL"
+    ).fetchall()
+
+
+def stored_quotas(connection: Connection) -> list[tuple[str, str, str | None, str]]:
+    """Return the name and the encoded key, declared values and changed values of each row."""
+    return connection.execute("SELECT name,key,declared,overrides FROM quota").fetchall()
 
 
 def stored_usage(connection: Connection, group: int, now: int) -> list[Usage]:
@@ -65,13 +81,19 @@ def headers_of(
     return {seq: (bytes.fromhex(headers), job) for seq, headers, job in decoded}
 
 
-def bodies_of(connection: Connection, seqs: list[int], max_bytes: int) -> dict[int, bytes]:
-    """Return the bodies of the first messages up to about `max_bytes`; b"" for a deleted one."""
+def bodies_of(
+    connection: Connection, seqs: list[int], max_bytes: int
+) -> dict[int, tuple[int, bytes]]:
+    """Return the kinds and bodies of the first messages up to about `max_bytes`.
+
+    The body of a deleted message is empty.
+    """
     found = {}
-    query = f"SELECT {as_blob('body')} FROM msg WHERE seq=?"
+    query = f"SELECT kind,{as_blob('body')} FROM msg WHERE seq=?"
     for seq in seqs:
-        (found[seq],) = connection.execute(query, (seq,)).fetchone() or (b"",)
-        max_bytes -= len(found[seq])
+        kind, body = connection.execute(query, (seq,)).fetchone() or (0, b"")
+        found[seq] = kind if isinstance(kind, int) else 0, body
+        max_bytes -= len(body)
         if max_bytes <= 0:
             break
     return found

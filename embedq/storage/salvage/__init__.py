@@ -74,6 +74,7 @@ _CONSEQUENCES: Final = {
     "queue_history": "the charts lack some intervals",
     "job_history": "the job statistics lack some attempts",
     "rate_usage": "a rate limit may be exceeded for one period",
+    "quota": "some values that were set for quotas at run time are lost",
     "redaction": "commands may show secrets until the application has started",
     "schedule": "some schedules will not catch up on missed ticks",
     "schedule_job": "a tick may overlap an earlier run of its schedule",

@@ -192,7 +192,7 @@ class Rebuilder:
         self._store_suspects()
         self._drop_deliveries()
         self._resume_jobs()
-        self._drop("rate_usage", "grp NOT IN (SELECT id FROM consumer_group)")
+        self._drop("rate_usage", "grp<>0 AND grp NOT IN (SELECT id FROM consumer_group)")
         for table in ("queue_history", "job_history"):
             self._drop(table, "queue<>0 AND queue NOT IN (SELECT id FROM queue)")
         self._drop("dedup", f"seq NOT BETWEEN 1 AND {self._limit}")
