@@ -524,7 +524,7 @@ def test_child_follows_its_own_name_and_its_traceback_is_omitted(broker, shop, a
 
     job_id = parent.enqueue().id
     error = api.status(job_id, wait=60)["error"]
-    assert 'File "' in broker.jobs.status(job_id).error.message
+    assert 'File "' in broker.jobs.status(job_id).error.traceback
     assert (error["type"], 'File "' in error["message"]) == ("embedq.errors.JobFailed", False)
     children = {x.name: api.request("GET", f"/jobs/{x.id}") for x in broker.jobs.list()}
     assert (children["shop.add"].status_code, children["admin.fail"].status_code) == (200, 404)

@@ -11,10 +11,11 @@ import msgspec
 from embedq.clock import from_ms
 from embedq.headers import decode_headers, without_credentials
 from embedq.ids import OUTBOX_ID_HEADER, MessageIds
-from embedq.message import ErrorInfo
+from embedq.message import ErrorInfo, for_display
 from embedq.storage.read.jobs import FINAL_STATES, JobProgress, JobRecord, JobState
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.storage.rows import REDRIVEN_FROM
+from embedq.support.child_errors import split_child_error
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 
@@ -112,7 +113,8 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         steps: The `name` and `finished_at` of each finished step, and the `winner` of a `first`.
         result: The return value of a successful job, as a JSON value.
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
-            It is then None unless the result could not be stored.
+            It is then None unless the result could not be stored. The traceback of a failed child
+            is in `traceback`, not in `message`.
         reason: Why a failed job was dead-lettered.
         duration_s: How long the last attempt of a finished job ran. A workflow instead lasts from
             the first run that stores a step or wait, including its waits and retries; a redrive or
@@ -223,10 +225,12 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         ],
         result=msgspec.json.decode(stored_result.plain_json(record.result or b"null")),
         error=latest_error(record),
-        reason=record.reason.removesuffix(": "),
+        reason=split_child_error(record.reason.removesuffix(": "))[0],
         duration_s=_duration_s(record),
         failures=[
-            FailedAttempt(f.attempt, to_datetime(f.started), to_datetime(f.failed), f.error)
+            FailedAttempt(
+                f.attempt, to_datetime(f.started), to_datetime(f.failed), for_display(f.error)
+            )
             for f in record.failures
         ],
         expired=record.expired,
@@ -243,7 +247,7 @@ def latest_error(record: JobRecord) -> ErrorInfo | None:
     """Return the `error` of a job's status."""
     if stored_result.is_unstored(record.result):
         return ErrorInfo("InvalidPayload", stored_result.UNSTORED_MESSAGE)
-    return record.errors[-1] if record.errors else None
+    return for_display(record.errors[-1]) if record.errors else None
 
 
 def _signal_status(signal: SignalRecord) -> SignalStatus:
@@ -258,7 +262,7 @@ def _wait_status(wait: WaitRecord) -> WaitStatus:
     started, deadline = to_datetime(wait.started), to_datetime(wait.deadline)
     kind: Literal[WaitKind, "first", "retry"] = wait.kind if wait.signals is None else "first"
     kind = "retry" if wait.is_backoff else kind
-    error = wait.error and ErrorInfo.capped(wait.error.type, wait.error.message)
+    error = wait.error and ErrorInfo.capped(wait.error.type, for_display(wait.error).message)
     return WaitStatus(wait.name, kind, started, deadline, counts, wait.awaited_signals, error)
 
 
