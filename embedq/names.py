@@ -17,6 +17,8 @@ _ZERO: Final = "%00"
 SETTINGS_QUEUES: Final = frozenset({"@tmq", "@zbus"})
 #: Precedes the name of a supervised stream in the name of its internal queue.
 STREAM_QUEUE_PREFIX: Final = "@stream:"
+#: The queue of the batches of `Jobs.enqueue_batch`. The host runs them, so it needs no consumer.
+BATCH_QUEUE = "embedq.batches"
 
 
 def is_stream_queue(name: str) -> bool:

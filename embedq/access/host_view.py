@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from embedq.storage.read.jobs import JobRecord, ScheduleRecord
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.storage.read.timeline import TimelineRecord
+    from embedq.storage.read.workflows import ChildPage
 else:
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     letters = lazy_module("embedq.broker.dead_letters", globals())
@@ -147,6 +148,10 @@ class HostView:
     def job_logs(self, seq: int) -> list[AttemptLines]:
         """Return the stored log records of a job, by attempt."""
         return self._admin.job_logs(seq)
+
+    def job_batch_results(self, seq: int, start: int) -> ChildPage | None:
+        """Return the results of a batch from position `start` on, or None if it was deleted."""
+        return self._admin.job_batch_results(seq, start)
 
     def job_signatures(self) -> dict[str, list[str]]:
         """Return the names of the positional parameters of each job that has been declared."""

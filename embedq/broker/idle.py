@@ -108,6 +108,8 @@ class IdleWait:
                 self._unwatch()
                 result = writer.change(self._check_targets)
             if isinstance(result, IdleState):
+                if result.busy is None:  # the last call of a batch may have ended since `run_due`
+                    engine.maintenance.run_batches()
                 return result
             for group, source in result:
                 with suppress(GroupNotFound):

@@ -25,6 +25,7 @@ from embedq.broker.retries import expire_leases
 from embedq.broker.staging import sweep_staged
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
+from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import CloseSession, Op, PruneRetained, RemoveSessions, SaveGaps, SaveState
 from embedq.storage.ops.bulk import EXPIRED_ROWS
 from embedq.storage.ops.recovery import MarkVerified
@@ -32,7 +33,7 @@ from embedq.storage.ops.retention import has_retirable
 from embedq.storage.rows import Tally
 from embedq.storage.sqlite import boot_checksum
 from embedq.storage.writer import Task
-from embedq.support.locks import new_lock
+from embedq.support.locks import new_lock, new_rlock
 from embedq.support.wakeup import Wakeup
 
 if TYPE_CHECKING:
@@ -104,6 +105,8 @@ class Maintenance:
         self.last_error: Exception | None = None
         self._reported: tuple[str | None, bool] = (None, False)  # error code, store stopped
         self._report_lock = new_lock()
+        #: Makes `run_batches` also wait for a batch that another thread is running.
+        self._batch_lock = new_rlock()
         #: Verifies the database incrementally after a possible power loss.
         self.verifier: Verifier | None = None
 
@@ -325,6 +328,19 @@ class Maintenance:
 
     def _run_workflows(self) -> None:
         run_due_batch(self._engine)
+        self.run_batches()
+
+    def wake_for_batches(self) -> None:
+        """Have the maintenance thread call `run_batches`."""
+        self._wake.set()
+
+    def run_batches(self) -> None:
+        """Suspend or finish the ready batches. The caller must not hold the writer lock."""
+        if (queue := self._engine.queues.get(BATCH_QUEUE)) is not None:
+            from embedq.broker.jobs import batch_runs  # noqa: PLC0415  # lazy import
+
+            with self._batch_lock:
+                batch_runs.run_ready(self._engine, queue)
 
     def _runs_periodic_cleanups(self) -> bool:
         """Return False as long as the host may be a script that only enqueues."""

@@ -18,14 +18,16 @@ from embedq.storage.rows import Row
 class MultiQueuePut(BoundedPut):
     """Store the messages of several puts, or none if one of the queues is full or deleted."""
 
-    __slots__ = ("_active", "_parts", "refusing")
+    __slots__ = ("_active", "_parts", "puts", "refusing")
 
     def __init__(
         self, engine: Core, parts: Sequence[tuple[QueueState, BoundedPut]], waiter: Waiter | None
     ) -> None:
         super().__init__(engine, parts[0][0], (), 0, waiter)
         self.size = sum(put.size for _, put in parts)
-        self.op = JoinRows(queue=0, put_at=0, rows=(), puts=[put.op for _, put in parts])
+        #: The operation of each queue.
+        self.puts = [put.op for _, put in parts]
+        self.op = JoinRows(queue=0, put_at=0, rows=(), puts=self.puts)
         self.op.uses_reserve = True  # it stores nothing, so its parts decide
         self._parts = parts
         self._active: list[BoundedPut] = []

@@ -25,6 +25,7 @@ filter_options = combine(
     click.option("--name", help="Filter by job name."),
     click.option("--queue", help="Filter by queue."),
     click.option("--parent", metavar="ID", help="Only the children of this job."),
+    click.option("--limit-key", metavar="KEY", help="Only calls with this limit key."),
     click.option(
         "--search",
         metavar="TEXT",

@@ -87,27 +87,34 @@ def take_calls(
 
 
 class CallBatch:
-    """The calls of one `enqueue_many`, checked and grouped by queue."""
+    """The calls of one `enqueue_many` or `enqueue_batch`, checked and grouped by queue."""
 
-    def __init__(self, calls: Iterable[JobCall[Any]], producer: Jobs, limits: Limits) -> None:
+    def __init__(
+        self,
+        calls: Iterable[JobCall[Any]],
+        producer: Jobs,
+        limits: Limits,
+        method: str = "enqueue_many",
+    ) -> None:
         if not isinstance(calls, Iterable):
-            raise _not_a_call(calls)
+            raise _not_a_call(calls, method)
         found = take_calls(calls, limits.batch_messages, limits.batch_bytes)
         if set(map(type, found)) - {JobCall}:
-            raise _not_a_call(next(each for each in found if type(each) is not JobCall))
+            raise _not_a_call(next(each for each in found if type(each) is not JobCall), method)
+        self.calls = found
         jobs = dict.fromkeys(map(_job, found))
         for job in jobs:
             if job.producer is not producer:
                 raise InvalidOption(
                     f"job {job.name!r} belongs to another broker",
-                    hint="call enqueue_many on the broker that declares the job",
+                    hint=f"call {method} on the broker that declares the job",
                     argument="calls",
                 )
         self._transactions = {id(job.transaction): job.transaction for job in jobs}
         bodies = list(map(_body, found))
         if len(found) > limits.batch_messages or sum(map(len, bodies)) > limits.batch_bytes:
             raise LimitExceeded(
-                f"enqueue_many accepts at most {limits.batch_messages} calls "
+                f"{method} accepts at most {limits.batch_messages} calls "
                 f"and {limits.batch_bytes} bytes",
                 hint="split the calls into several batches; each batch is one transaction",
             )
@@ -148,9 +155,9 @@ class CallBatch:
         return ordered
 
 
-def _not_a_call(value: object) -> InvalidOption:
+def _not_a_call(value: object, method: str) -> InvalidOption:
     return InvalidOption(
-        f"enqueue_many expects an iterable of job calls, got {short_repr(value)}",
-        hint="write enqueue_many(send.call(address) for address in addresses)",
+        f"{method} expects an iterable of job calls, got {short_repr(value)}",
+        hint=f"write {method}(send.call(address) for address in addresses)",
         argument="calls",
     )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
+from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     EmbedqError,
@@ -31,9 +32,9 @@ from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
-from embedq.names import check_key
+from embedq.names import BATCH_QUEUE, check_key
 from embedq.policy import Duration
-from embedq.storage.read.jobs import FINAL_STATES, JobRecord
+from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
@@ -251,6 +252,23 @@ class JobHandle(Serializable, Generic[R]):
         record = existing(backend.admin.job_cancel(seq, force=force, cleanup=cleanup), self.id)
         return record.accepts_cleanup if cleanup else record.state == "cancelled"
 
+    def redrive(self) -> bool:
+        """Run a failed job again, or the failed calls of a batch. `Jobs.redrive` has more options.
+
+        Returns:
+            Whether the job was redriven. A job that has not failed is not changed, nor is one
+                whose unique key another call holds.
+        """
+        record = self._record()
+        if record.state != "failed":
+            return False
+        backend = self._broker.backend
+        ids = (backend.ids.encode(record.seq),)
+        letter = DeadLetterFilter(ids, group=JOB_GROUP, report_skipped=True)
+        with suppress(UnknownMessage):  # another process has redriven or purged it
+            return any(seq > 0 for seq in backend.admin.redrive(record.queue, letter, "program"))
+        return False
+
     def run_now(self) -> bool:
         """End the wait of a delayed or retrying job, or the backoffs of a suspended job's steps.
 
@@ -319,6 +337,7 @@ class JobHandle(Serializable, Generic[R]):
     astatus = async_variant(status)
     awhy_waiting = async_variant(why_waiting)
     acancel = async_variant(cancel)
+    aredrive = async_variant(redrive)
     arun_now = async_variant(run_now)
 
     def _record(self, deadline: float | None = None) -> JobRecord:
@@ -451,6 +470,8 @@ class JobHandle(Serializable, Generic[R]):
             )
         if record.result is None:
             raise InvalidPayload(f"the result of {label} is damaged", hint="run `embedq check`")
+        if record.queue == BATCH_QUEUE:
+            return cast("R", self._batch_results(record))
         codec = self._codec_for(record.name)
 
         def redact(text: str) -> str:
@@ -458,6 +479,12 @@ class JobHandle(Serializable, Generic[R]):
 
         what = f"the result of {label}"
         return cast("R", results.decode_result(codec, record.result, what, redact))
+
+    def _batch_results(self, record: JobRecord) -> list[Any]:
+        from embedq.jobs.batch_results import read_results  # noqa: PLC0415  # lazy import
+
+        view = self._broker.holder.view
+        return existing(read_results(view, record, self._codec_for), self.id)
 
     @classmethod
     def _json_types(cls) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from embedq.access.observer import NO_RESPONSE
 from embedq.broker.backend import Backend
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
+from embedq.names import BATCH_QUEUE
 from embedq.support.locks import new_lock
 from embedq.web.source import Source
 
@@ -169,6 +170,8 @@ class Monitor:
 
     def lacks_consumer(self, snapshot: Snapshot, queue: str, group: GroupStats) -> bool:
         """Return whether a group has waiting messages and nothing is consuming them."""
+        if queue == BATCH_QUEUE:
+            return False
         key = queue, group.name
         active = snapshot.backend is not None and key in self._active_at
         consuming = snapshot.concurrency[key] or group.waiters or group.leased or active

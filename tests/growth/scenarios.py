@@ -433,6 +433,22 @@ def client_requests(d):
 
 
 @scenario
+def batches(d):
+    late = d.app.echo.using(delay="1d")
+    failed = d.broker.jobs.enqueue_batch([late.call(), d.app.echo.call()])
+    (call,) = d.broker.jobs.list(parent=failed.id, state="delayed")
+    d.broker.jobs.cancel([call.id])
+    d.run()
+    yield
+    failed.redrive()
+    batch = d.broker.jobs.enqueue_batch([d.app.echo.call(), d.app.limited.call(1)])
+    d.engine.admin.limit_keys_exchange("limited", "default", {1: "key"})
+    d.run()
+    d.engine.maintenance.run_batches()
+    batch.result(0)
+
+
+@scenario
 def jobs(d):
     app = d.app
     delayed = [app.echo.using(delay="1d", unique_key=f"key-{n}").enqueue() for n in range(2)]

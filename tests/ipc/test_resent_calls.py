@@ -9,6 +9,7 @@ from embedq.broker.dispositions import Nack
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.broker.jobs import run_now
+from embedq.broker.jobs.batch_calls import BATCH_JOB, BatchArguments, BatchBody
 from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.successors import KeyHead
@@ -43,7 +44,7 @@ READS = {
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
     "batch_origin", "job_default_queues", "listener_totals", "put_blockers", "rate_delays",
-    "stream_list",
+    "stream_list", "job_batch_results",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -114,6 +115,11 @@ def continue_job(r, call):
     r.admin.job_continue("jobs", call[0], lease.counter, CALL, {})
 
 
+def batch_of_one(_):
+    body = BatchBody(BATCH_JOB, BatchArguments({"job": 1}), 1000, [])
+    return [body, Children([("jobs", Draft(b""))], [0], [CALL])]
+
+
 def successors(r):
     _, seq, token = r.running_job(ordering_key="k")
     r.put(queue="jobs", ordering_key="k")
@@ -167,6 +173,7 @@ RECORDED = {
         lambda _: ["jobs", {"max_attempts": 2}],
         lambda r, _: r.admin.declare("jobs", {"max_attempts": 3}),
     ),
+    "job_enqueue_batch": (batch_of_one, lambda r, call: r.admin.job_enqueue_batch(*call)),
     "job_run_now": (lambda r: [[r.delayed_job()]], fail_for_an_hour),
     "job_signal": (lambda r: [r.put(queue="jobs"), "go", b"1"], continue_job),
     "pause": (lambda _: ["orders", True], lambda r, _: r.admin.pause("orders", paused=False)),
@@ -322,7 +329,15 @@ def test_resent_signal_with_a_key_does_not_undo_a_later_change(resender):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "method",
-    ["purge", "job_run_now", "job_signal", "schedule_backfill", "set_expiry", "stage_abort"],
+    [
+        "purge",
+        "job_run_now",
+        "job_signal",
+        "job_enqueue_batch",
+        "schedule_backfill",
+        "set_expiry",
+        "stage_abort",
+    ],
 )
 def test_postgres_records_the_result_in_the_same_commit(postgres_url, method):
     with closing(Hosts(postgres_url)) as hosts:

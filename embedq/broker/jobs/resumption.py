@@ -10,6 +10,7 @@ from embedq.broker.jobs.run_now import run_now
 from embedq.broker.purge import PurgeTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import QueueState
+from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import ExpireWaits, ForgetCancellations, Op, SaveCancellation
 from embedq.storage.ops.journal import RequestCleanup
 from embedq.storage.read import jobs as job_queries, journal, workflows as workflow_queries
@@ -33,6 +34,8 @@ def index_resumed(engine: Core) -> None:
         queue = engine.queues.get(job.queue)
         if queue is None:
             continue
+        if job.queue == BATCH_QUEUE:
+            engine.maintenance.wake_for_batches()
         for group in queue.groups:
             if group.id == job.group:
                 entry = Entry(job.priority, job.attempt, job.crashes, job.key, job.max_attempts)
@@ -64,9 +67,10 @@ def run_due_batch(engine: Core) -> bool:
 
 
 def run_due(engine: Core) -> None:
-    """Handle all passed deadlines, and cancel all descendants of cancelled jobs."""
+    """Handle passed deadlines and ready batches, and cancel the descendants of cancelled jobs."""
     while run_due_batch(engine):
         pass
+    engine.maintenance.run_batches()
 
 
 def can_compensate(engine: Core, queue: QueueState, seq: int) -> bool:

@@ -147,7 +147,7 @@ def open_waits(
     if not waits:
         raise InvalidOption("expected at least one wait")
     group = get_group(get_queue(engine, queue), JOB_GROUP)
-    rows = [(each.request, _rows(engine, each.request, each.children)) for each in waits]
+    rows = [(each.request, child_rows(engine, each.request, each.children)) for each in waits]
     task = _OpenWaitsTask(engine, group, seq, token, rows, abandoned, suspends=suspends)
     engine.writer.run(task)
     if task.lease is None:
@@ -209,7 +209,7 @@ def _open_op(engine: Core, seq: int, request: WaitRequest, queues: list[QueueSta
     )
 
 
-def _rows(engine: Core, request: WaitRequest, children: Children | None) -> _Rows:
+def child_rows(engine: Core, request: WaitRequest, children: Children | None) -> _Rows:
     """Return the queue and the storage row of each child."""
     if children is None:
         return []

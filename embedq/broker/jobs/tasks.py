@@ -14,6 +14,7 @@ from embedq.broker.purge import PurgeTask
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
+from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import Op, SaveCancellation, StartStep
 from embedq.storage.ops.journal import FinishCleanup, RequestCleanup
 from embedq.storage.ops.start_markers import DeleteStartMarker, SaveStartMarker
@@ -77,6 +78,7 @@ def cancel_job(
     if record is None or record.state in FINAL_STATES:
         return record
     queue = get_queue(engine, record.queue)
+    force = force or queue.name == BATCH_QUEUE  # the host's run of a batch has no effects to await
     with engine.prefetched.recalled(queue, [record.seq]):
         engine.writer.run(CancelJobTask(engine, queue, record.seq, force=force, cleanup=cleanup))
     if cleanup:

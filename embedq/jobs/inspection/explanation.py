@@ -16,6 +16,7 @@ from embedq.broker.stalls import START_HINT
 from embedq.errors import short_repr
 from embedq.ids import MessageIds
 from embedq.jobs.inspection.unknown import unknown_calls
+from embedq.names import BATCH_QUEUE
 from embedq.storage.read.jobs import JOB_GROUP, Backlog, JobRecord
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.humanize import age, iso, pluralize
@@ -191,6 +192,8 @@ def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
 
 def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
     """Return the clause for a job that no running process can run, or ""."""
+    if record.queue == BATCH_QUEUE:
+        return ""
     wanted, processes = (record.queue, JOB_GROUP), host.admin.processes()
     consumers = [c for each in processes for c in each.consumers if (c.queue, c.group) == wanted]
     if not consumers:

@@ -81,6 +81,7 @@ def make_filter(
     search: str | None = None,
     errors: object = False,
     parent: str | None = None,
+    limit_key: str | None = None,
 ) -> JobFilter:
     """Check the filters of `Jobs.list` and convert them. Raises InvalidOption or JobNotFound."""
     check_state(state)
@@ -96,13 +97,16 @@ def make_filter(
         )
     name = None if name is None else checked_text(name, "name")
     queue = None if queue is None else checked_text(queue, "queue")
+    limit_key = None if limit_key is None else checked_text(limit_key, "limit_key")
     words, seq = _words(search), None
     if len(words) == 1:
         with suppress(JobNotFound):
             seq = job_seq(ids, words[0], outbox_job)
             words = ()
     parent_seq = None if parent is None else job_seq(ids, parent, outbox_job)
-    return JobFilter(state, name, queue, words, since_ms, until_ms, errors, seq, parent_seq)
+    return JobFilter(
+        state, name, queue, words, since_ms, until_ms, errors, seq, parent_seq, limit_key=limit_key
+    )
 
 
 def _words(search: object) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from typing import Final
 from embedq.broker.backend import Backend
 from embedq.broker.monitoring.processes import REPORT_INTERVAL_S, ProcessInfo
 from embedq.errors import EmbedqError, short_repr
+from embedq.names import BATCH_QUEUE
 from embedq.storage.read.jobs import JOB_GROUP, Backlog
 from embedq.workers.services import ServiceFactory, ServiceThread
 
@@ -25,7 +26,7 @@ _STOP_TIMEOUT_S: Final = 1.0
 
 def unknown_calls(backlog: Iterable[Backlog], processes: Iterable[ProcessInfo]) -> list[Backlog]:
     """Return the entries of `backlog` that none of the processes can run."""
-    unknown = list(backlog)
+    unknown = [each for each in backlog if each.queue != BATCH_QUEUE]
     for process in processes:
         consumers = [each for each in process.consumers if each.group == JOB_GROUP]
         # A process runs all its jobs from any of its queues.

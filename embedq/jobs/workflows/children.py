@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +26,7 @@ from embedq.jobs.handle import JobHandle
 from embedq.jobs.unique_keys import is_debounced
 from embedq.jobs.workflows.mismatches import function_name
 from embedq.jobs.workflows.waits import Waits
+from embedq.message import Draft
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
 
 if TYPE_CHECKING:
@@ -83,9 +84,11 @@ def checked_calls(waits: Waits, name: str, calls: object, function: str) -> list
     return found
 
 
-def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Children:
-    """Return the calls in the form in which the host stores them."""
-    backend = waits.delivery.backend
+def as_children(
+    calls: list[JobCall[Any]],
+    drafts_for: Callable[[Jobs, str, list[Mapping[str, Any]]], list[Draft]],
+) -> Children:
+    """Return calls in the form in which the host stores them. See `Jobs.child_drafts`."""
     indexes: dict[object, int] = {}
     by_queue: dict[tuple[Jobs, str], list[JobCall[Any]]] = {}
     keys = [(id(call.job), id(call.options), call.context) for call in calls]
@@ -93,12 +96,22 @@ def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Child
         by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
     children = Children(bodies=[call.body for call in calls])
     for (producer, queue), examples in by_queue.items():
-        options = list(map(put_options, examples))
-        drafts = call_store(waits.delivery, producer.child_drafts, backend, queue, options)
+        drafts = drafts_for(producer, queue, list(map(put_options, examples)))
         for call, draft in zip(examples, drafts, strict=True):
             indexes[id(call.job), id(call.options), call.context] = len(children.templates)
             children.templates.append((queue, draft))
     children.template_of.extend([indexes[key] for key in keys])
+    return children
+
+
+def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Children:
+    """Return the calls of a wait as `Children`, or raise LimitExceeded."""
+    backend = waits.delivery.backend
+
+    def drafts_for(producer: Jobs, queue: str, options: list[Mapping[str, Any]]) -> list[Draft]:
+        return call_store(waits.delivery, producer.child_drafts, backend, queue, options)
+
+    children = as_children(calls, drafts_for)
     limit = backend.limits.batch_bytes
     if sum(map(len, children.bodies)) > limit or len(msgspec.msgpack.encode(children)) > limit:
         error = LimitExceeded(

@@ -12,7 +12,8 @@ from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.read import job_logs, jobs, queries, ranges
+from embedq.storage.read import batches, job_logs, jobs, queries, ranges
+from embedq.storage.read.workflows import ChildPage
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 from embedq.support.lazy_modules import lazy_module
 
@@ -154,6 +155,10 @@ class DatabaseReader:
     def job_logs(self, seq: int) -> list[job_logs.AttemptLines]:
         """Return the stored log records of a job, by attempt."""
         return self.read(job_logs.load, seq)
+
+    def job_batch_results(self, seq: int, start: int) -> ChildPage | None:
+        """Return the results of a batch from position `start` on, or None if it was deleted."""
+        return self.read(batches.result_page, seq, start)
 
     def job_signatures(self) -> dict[str, list[str]]:
         """Return the names of the positional parameters of each job that has been declared."""
