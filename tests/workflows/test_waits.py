@@ -410,7 +410,7 @@ def test_error_of_a_gather_names_the_job_to_redrive(app, box):
     child = app.job(invert, retry=ONCE)
     handle = app.job(lambda: gather("all", map(child.call, (0, 1, 0))), name="parent").enqueue()
     box.run_until_idle()
-    hint = handle.status().error.message.rpartition("hint: ")[2]
+    hint = handle.status().error.traceback.rpartition("hint: ")[2]
     assert "2 of 3 calls of gather 'all'" in hint
     assert f"`broker.jobs.redrive([{handle.id!r}])`" in hint
 

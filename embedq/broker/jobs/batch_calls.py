@@ -88,7 +88,7 @@ class _EnqueueBatchTask(Task):
             self._positions.setdefault(target, []).append(position)
         rows = [(each, [calls[n][1] for n in own]) for each, own in self._positions.items()]
         self._request = MultiQueueRequest(engine, rows, 0, now) if rows else None
-        self._calls = self._request and self._request.next_task(None)
+        self._calls = None if self._request is None else self._request.next_task(None)
         self._prepared: list[Task] = []
 
     @property
