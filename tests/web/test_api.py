@@ -524,7 +524,7 @@ def test_child_follows_its_own_name_and_its_traceback_is_omitted(broker, shop, a
 
     job_id = parent.enqueue().id
     error = api.status(job_id, wait=60)["error"]
-    assert 'File "' in broker.jobs.status(job_id).error.message
+    assert 'File "' in broker.jobs.status(job_id).error.traceback
     assert (error["type"], 'File "' in error["message"]) == ("embedq.errors.JobFailed", False)
     children = {x.name: api.request("GET", f"/jobs/{x.id}") for x in broker.jobs.list()}
     assert (children["shop.add"].status_code, children["admin.fail"].status_code) == (200, 404)
@@ -769,3 +769,10 @@ def test_openapi_document_matches_the_routes_and_bodies():
     for body in (NewJob, Cancellation):
         assert tuple(schemas[body.__name__]["properties"]) == body.__struct_fields__
     assert tuple(schemas["Status"]["properties"]["state"]["enum"]) == STATES
+
+
+def test_batch_follows_its_own_name(broker, shop, api):
+    batch = broker.jobs.enqueue_batch([shop.add.call(1, 2)])
+    assert batch.result(60) == [3]
+    assert api.request("GET", f"/jobs/{batch.id}").status_code == 404
+    assert Api.asgi(broker, api_jobs=["embedq.batch"]).status(batch.id)["state"] == "succeeded"
