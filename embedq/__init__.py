@@ -6,7 +6,7 @@ imported on first use.
 
 from typing import TYPE_CHECKING
 
-from embedq.decisions import DeliveryOutcome, Reject, Retry
+from embedq.decisions import DeliveryOutcome, Reject, Retry, Snooze
 from embedq.errors import (
     DeliveryError,
     DuplicateConsumer,
@@ -161,6 +161,7 @@ __all__ = [
     "ScheduleNotFound",
     "SchemaMissing",
     "SchemaTooNew",
+    "Snooze",
     "SparkFailed",
     "StageLost",
     "StaleLease",

@@ -9,7 +9,7 @@ from typing import Final, Literal, Protocol, Self, TypeGuard, cast, get_args
 import msgspec
 
 from embedq.clock import parse_duration
-from embedq.decisions import Retry
+from embedq.decisions import Retry, Snooze
 from embedq.errors import InvalidOption, StoreCorrupt, invalid_value
 from embedq.limits import LIMITS
 from embedq.support.serializable import Serializable
@@ -183,7 +183,7 @@ class RetryPolicy:
             return False
         if _matches(error, self.give_up_on, any):
             return True
-        return bool(self.retry_on) and not _matches(error, (*self.retry_on, Retry), all)
+        return bool(self.retry_on) and not _matches(error, (*self.retry_on, Retry, Snooze), all)
 
     def too_old(self, age_s: float) -> bool:
         """Return whether a message of this age has exceeded `max_age`."""

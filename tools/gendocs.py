@@ -31,7 +31,7 @@ _COMMON_OPTIONS: Final = re.compile(r"\n  (--db|--json|-h, --help) .*(\n {6,}\S.
 #: The classes and functions in the API reference.
 API: Final = """
     embedq:Broker embedq:Queue embedq.app.group:Group embedq.broker.dead_letters:DeadLetters
-    embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Reject
+    embedq:Delivery embedq:Batch embedq:RetryPolicy embedq:Retry embedq:Snooze embedq:Reject
     embedq:Receipt embedq:Message embedq:DeadLetter embedq:AttemptRecord embedq:WatchedFile
     embedq.broker.monitoring.stats:BrokerStats embedq.broker.monitoring.stats:QueueStats
     embedq.broker.monitoring.stats:GroupStats embedq.broker.monitoring.history:QueueInterval

@@ -354,16 +354,20 @@ class ReleaseToTailTask(ReleaseTask):
 class DelayedReleaseTask(ReleaseTask):
     """Make a message ready again after a delay, without counting an attempt."""
 
-    __slots__ = ("_due",)
+    __slots__ = ("_due", "_is_snooze")
 
-    def __init__(self, engine: Core, lease: Lease, delay_s: float) -> None:
+    def __init__(self, engine: Core, lease: Lease, delay_s: float, *, is_snooze: bool) -> None:
         super().__init__(engine, lease.group, [lease])
         self._due = engine.now_ms() + round(delay_s * 1000)
+        self._is_snooze = is_snooze
 
     def ops(self) -> Sequence[Op]:
         """Return the operation, unless the lease is stale."""
         group, now = self._group.id, self._engine.now_ms()
-        return [ReleaseUntil(group, x.seq, x.attempt, now, self._due) for x in self._valid]
+        return [
+            ReleaseUntil(group, lease.seq, lease.attempt, now, self._due, self._is_snooze)
+            for lease in self._valid
+        ]
 
     def apply(self) -> None:
         """Schedule the delivery, and the wakeup of waiting consumers."""

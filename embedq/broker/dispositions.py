@@ -119,6 +119,11 @@ class Suspended(Released):
     outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
 
 
+@dataclass(frozen=True, slots=True)
+class Snoozed(Released):
+    """A delayed release that the handler has requested. The status of a job counts it."""
+
+
 Disposition = Ack | Nack | Rejected | Released
 ACK: Final = Ack()
 RELEASED: Final = Released()
@@ -155,6 +160,13 @@ def without_repeat(disposition: Disposition, by: str) -> Disposition:
     """Replace a retry or a release with a dead letter, for a lease with a start marker."""
     failed = f"{NOT_REPEATED}; the run failed"
     match disposition:
+        case Snoozed():
+            error = ErrorInfo(
+                "Snooze",
+                "a job with at_most_once=True cannot start again; raise Snooze inside a step, "
+                "which repeats only that step",
+            )
+            return Rejected(Reason.MAX_ATTEMPTS, f"{NOT_REPEATED}; the run snoozed", error, by)
         case Released(error=ErrorInfo() as error):
             return Rejected(Reason.MAX_ATTEMPTS, failed, error, by)
         case Released():

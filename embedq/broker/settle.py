@@ -25,6 +25,7 @@ from embedq.broker.dispositions import (
     Nack,
     Rejected,
     Released,
+    Snoozed,
     without_repeat,
 )
 from embedq.broker.encoding import truncate_text
@@ -89,7 +90,8 @@ def _settle_tasks(engine: Core, pairs: SettlePairs) -> list[SettleTask]:
             case Ack():
                 acked.setdefault(group, []).append(lease)
             case Released(delay_s=delay_s) if delay_s:
-                tasks.append(DelayedReleaseTask(engine, lease, delay_s))
+                is_snooze = isinstance(disposition, Snoozed)
+                tasks.append(DelayedReleaseTask(engine, lease, delay_s, is_snooze=is_snooze))
             case Released():
                 released.setdefault((group, _release_type(lease, disposition)), []).append(lease)
             case Nack(error, outcome=Outcome.CRASHED) if error is not None:

@@ -22,6 +22,7 @@ from django.utils import timezone
 
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
+from embedq.decisions import snooze_in
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.at_most_once import record_start
@@ -305,7 +306,9 @@ class _TaskResult(_base.TaskResult):  # type: ignore[misc,name-defined]
 
 
 def _is_interruption(error: BaseException) -> bool:
-    """Return whether the worker is stopping or a test simulates a crash. The task runs again."""
+    """Return whether a snooze, a shutdown or a simulated crash makes the task run again."""
+    if snooze_in(error) is not None:
+        return True
     is_internal = not isinstance(error, Exception) and type(error).__module__.startswith("embedq.")
     return is_internal or delivery_token().requested == "drain"
 

@@ -505,6 +505,8 @@ CREATE INDEX schedule_job_name ON schedule_job (schedule);
 
 -- ms: the start of the first run that stored a step or wait, since any redrive or continuation.
 ALTER TABLE job_state ADD COLUMN started INTEGER;
+-- How often the job or one of its steps has raised Snooze.
+ALTER TABLE job_state ADD COLUMN snoozes INTEGER NOT NULL DEFAULT 0;
 
 -- The latest failed calls of steps that have no row in job_step_error. Only timelines read them.
 CREATE TABLE job_step_failure (

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from opentelemetry import context, propagate, trace
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
-from embedq.decisions import DeliveryOutcome
+from embedq.decisions import DeliveryOutcome, snooze_in
 from embedq.errors import EmbedqError
 from embedq.headers import checked_headers
 from embedq.limits import Limits
@@ -134,6 +134,9 @@ def _with_context(draft: Draft, carrier: dict[str, str], limits: Limits) -> Draf
 
 
 def _record_failure(span: Span, error: BaseException, redact: Callable[[str], str] = str) -> None:
+    if (snooze := snooze_in(error)) is not None:
+        span.set_attribute("messaging.embedq.snooze_s", snooze.delay_s)
+        return
     # Truncate only after redaction: a truncated secret might not match its pattern.
     info = ErrorInfo.from_exception(error, limit=1 << 20)
     info = ErrorInfo.capped(info.type, redact(info.message), redact(info.traceback))

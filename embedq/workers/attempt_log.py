@@ -12,7 +12,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from embedq.broker.backend import Backend
-from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected, Released, Suspended
+from embedq.broker.dispositions import (
+    Ack,
+    Disposition,
+    Nack,
+    Rejected,
+    Released,
+    Snoozed,
+    Suspended,
+)
 from embedq.broker.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
@@ -363,6 +371,8 @@ def _is_unfinished(outcome: Disposition) -> bool:
 def _outcome_name(outcome: Disposition) -> str:
     if isinstance(outcome, Suspended):
         return outcome.outcome
+    if isinstance(outcome, Snoozed):
+        return "snoozed"
     return "succeeded" if isinstance(outcome, Ack) else "released"
 
 

@@ -111,7 +111,8 @@ class Batch(Sequence[T_co], Generic[T_co]):
 
         Args:
             index: Its position in the batch.
-            error: The exception to record and pass to the retry policy.
+            error: The exception to record and pass to the retry policy. A `Snooze` delays the
+                message instead, and uses no attempt.
 
         Raises:
             IndexError: The index is out of range.

@@ -14,12 +14,13 @@ from embedq.broker.dispositions import (
     Disposition,
     Nack,
     Rejected,
+    Snoozed,
     release_for,
     timeout_rejection,
 )
 from embedq.broker.redaction import Redact, safe_redactor
 from embedq.clock import parse_duration
-from embedq.decisions import DeliveryOutcome, Reject, Retry
+from embedq.decisions import DeliveryOutcome, Reject, Retry, Snooze, snooze_in
 from embedq.errors import InvalidOption, InvalidPayload, invalid_value
 from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
@@ -58,7 +59,7 @@ class OutcomePolicy:
         self._rng = rng or random.SystemRandom()
 
     def returned(self, value: object, attempt_info: AttemptInfo) -> Disposition:
-        """Return the disposition for a result: an ack, unless it is `Retry` or `Reject`."""
+        """Return the disposition for a result: an ack, unless it is a `DeliveryOutcome`."""
         decision = returned_decision(value)
         return ACK if decision is None else self._decided(decision, attempt_info)
 
@@ -111,6 +112,8 @@ class OutcomePolicy:
     def _decided(
         self, decision: DeliveryOutcome, attempt_info: AttemptInfo, redact: Redact | None = None
     ) -> Disposition:
+        if isinstance(decision, Snooze):
+            return Snoozed(delay_s=decision.delay_s)
         info = _cause_of(decision, self._limits, redact)
         if isinstance(decision, Reject):
             detail = _truncate(decision.reason)
@@ -150,14 +153,14 @@ def gives_up_on_timeout(policy: RetryPolicy) -> bool:
 
 
 def returned_decision(value: object) -> DeliveryOutcome | None:
-    """Return the `Retry` or `Reject` that a handler has returned as an instance or a class."""
+    """Return the decision that a handler has returned as an instance or a class."""
     if isinstance(value, type) and issubclass(value, DeliveryOutcome):
-        return value()
+        return None if issubclass(value, Snooze) else value()  # a snooze needs its delay
     return value if isinstance(value, DeliveryOutcome) else None
 
 
 def decision_in(error: BaseException) -> DeliveryOutcome | None:
-    """Return the `Retry` or `Reject` raised, also from a group that contains nothing else."""
+    """Return the decision raised, also from a group that contains nothing else."""
     if isinstance(error, DeliveryOutcome):
         return error
     if not isinstance(error, BaseExceptionGroup):
@@ -165,7 +168,10 @@ def decision_in(error: BaseException) -> DeliveryOutcome | None:
     found = [decision_in(each) for each in error.exceptions]
     if None in found:
         return None
-    return next((each for each in found if isinstance(each, Reject)), found[0])
+    failures = [each for each in found if not isinstance(each, Snooze)]
+    if not failures:
+        return snooze_in(error)
+    return next((each for each in failures if isinstance(each, Reject)), failures[0])
 
 
 def reported_error(error: BaseException) -> BaseException:

@@ -7,7 +7,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.trace import SpanKind
 
-from embedq import LIMITS, Batch, Broker, Delivery, QueueFull, Reject, RetryPolicy
+from embedq import LIMITS, Batch, Broker, Delivery, QueueFull, Reject, RetryPolicy, Snooze
 from tests import processes
 
 PROCESS_APP = """
@@ -129,3 +129,15 @@ def test_disabled_tracing_adds_no_header_and_no_import():
         processes.run([sys.executable, "-c", code], capture_output=True).stdout.strip()
         == b"{} False"
     )
+
+
+def test_snooze_is_not_an_error(spans):
+    outcomes = [None, Snooze(0.002)]
+    with Broker(":memory:") as broker:
+        queue = broker.queue("q")
+        queue.consumer(lambda body: outcomes.pop())
+        queue.put(7)
+        queue.join(60)
+    first, _ = spans(SpanKind.CONSUMER)
+    assert (first.status.is_ok, first.events) == (True, ())
+    assert first.attributes["messaging.embedq.snooze_s"] == 0.002

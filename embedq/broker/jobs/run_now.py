@@ -71,8 +71,9 @@ class RunNowTask(Task):
             if queue is None or job.state not in {"delayed", "retrying"}:
                 continue
             self._waiting.append(seq)
-            if job.state == "retrying":
-                groups = [group for group in queue.groups if group.name == JOB_GROUP]
+            groups = [group for group in queue.groups if group.name == JOB_GROUP]
+            # A delivery row has the due time of a retry or a delayed release.
+            if groups and engine.store.latest(groups[0].id, job.seq) is not None:
                 op = MakeDue(job.seq, now, groups[0].id)
             else:  # all groups share the due time of a message
                 unsettled = engine.store.unsettled(job.seq)
@@ -93,6 +94,8 @@ class RunNowTask(Task):
             for group in groups:
                 if op.seq not in group.leases:
                     entry = Entry(priority, attempt, crashes, key, max_attempts)
+                    if op.group is not None and not attempt:
+                        entry.resumed_at = op.now
                     group.index.make_due(op.seq, entry, op.now)
                     group.waiters.wake()
         for queue in queues:

@@ -100,6 +100,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         args: The positional arguments, as JSON values.
         kwargs: The keyword arguments, as JSON values.
         attempts: The number of attempts that have started. A suspension does not end an attempt.
+        snoozes: How often the job or one of its steps has raised `Snooze`.
         priority: The priority from 0 to 9.
         headers: The message headers.
         enqueued_at: When the job was enqueued.
@@ -163,6 +164,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     waits: list[WaitStatus] = []
     warnings: list[str] = []
     original_id: str = ""
+    snoozes: int = 0
 
     def __post_init__(self) -> None:
         if not self.original_id:  # the call is in an outbox, or 0.5.0 wrote this stored data
@@ -210,6 +212,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         args=call.args,
         kwargs=call.kwargs,
         attempts=record.attempts,
+        snoozes=record.snoozes,
         priority=record.priority,
         headers=headers,
         enqueued_at=to_datetime(record.enqueued),

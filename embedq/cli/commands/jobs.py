@@ -204,6 +204,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("parent", status.parent_id or ABSENT),
         ("children", children),
         ("attempts", str(status.attempts)),
+        ("snoozes", str(status.snoozes or ABSENT)),
         ("worker", history.worker or ABSENT),
         ("enqueued", timestamp(record.enqueued)),
         (_due_label(status), timestamp(record.due)),

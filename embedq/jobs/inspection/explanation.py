@@ -210,7 +210,7 @@ def _worker_problem(record: JobRecord, host: Backend, found: Blockers) -> str:
 def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     if blocker.kind in {"wait", "step_retry"}:
         current: list[Parts] = [[text] for text, is_latest in record.warnings.items() if is_latest]
-        return _join([_waits_clause(record.waits), *current], "; ")
+        return _join([_waits_clause(record), *current], "; ")
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
     limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
     retry = "the retry"
@@ -244,17 +244,19 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     return clauses[blocker.kind]
 
 
-def _waits_clause(waits: list[WaitRecord]) -> Parts:
-    if not waits:
+def _waits_clause(record: JobRecord) -> Parts:
+    if not (waits := record.waits):
         return ["the job is suspended"]
-    clauses = [_wait_clause(each) for each in waits[:_WAITS_SHOWN]]
+    clauses = [_wait_clause(each, has_snoozed=record.snoozes > 0) for each in waits[:_WAITS_SHOWN]]
     if others := len(waits) - len(clauses):
         clauses.append([f"the job has {pluralize(others, 'other open wait')}"])
     return _join(clauses, "; ")
 
 
-def _wait_clause(wait: WaitRecord) -> Parts:
+def _wait_clause(wait: WaitRecord, *, has_snoozed: bool) -> Parts:
     name = short_repr(wait.name, _NAME_CHARS)
+    if wait.is_backoff and has_snoozed and wait.error is None:
+        return [f"step {name} runs again at ", Time(wait.deadline or 0)]
     if wait.is_backoff:
         return [f"step {name} has failed, and its retry is due at ", Time(wait.deadline or 0)]
     if wait.kind == "sleep":

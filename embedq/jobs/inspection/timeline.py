@@ -152,7 +152,8 @@ class TimelineBuilder:
         if stored.error is not None and stored.error.type == "asyncio.exceptions.CancelledError":
             return "cancelled"
         if stored.state in {"retrying", "open"} and self._job.state in FINAL_STATES:
-            return "failed" if stored.state == "retrying" else "unfinished"
+            has_failed = stored.state == "retrying" and (stored.failed_attempts or stored.error)
+            return "failed" if has_failed else "unfinished"
         return _OUTCOMES.get(stored.state, stored.state)
 
     def _child(self, child: ChildRecord) -> Entry:

@@ -7,7 +7,7 @@ from typing import Final
 
 from embedq.broker.jobs.calls import call_timeout
 from embedq.clock import SystemClock
-from embedq.decisions import Reject
+from embedq.decisions import Reject, snooze_in
 from embedq.jobs.workflows import concurrency
 from embedq.jobs.workflows.concurrency import RunningStep, pauses_until
 from embedq.jobs.workflows.waits import Waits
@@ -29,7 +29,7 @@ def pauses_for_steps(
     delivery, steps = waits.delivery, list(running)
     if not (is_first and steps) or isinstance(error, Reject) or waits.is_permanent(error):
         return
-    if delivery.attempt == delivery.lease.max_attempts:
+    if delivery.attempt == delivery.lease.max_attempts and snooze_in(error) is None:
         return
 
     def is_done() -> bool:

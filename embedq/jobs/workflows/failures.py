@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from embedq.decisions import Retry
+from embedq.decisions import Retry, Snooze
 from embedq.jobs.step_errors.omitted import OmittedError
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.storage.read.journal import StepError
@@ -80,11 +80,14 @@ def requested(failures: list[Failure], error: BaseException) -> list[Failure]:
     if isinstance(error, BaseExceptionGroup):
         return [each for member in error.exceptions for each in requested(failures, member)]
     own = among(failures, [error])
-    if not isinstance(error, Retry) or any(e.is_handled or e.kind == "final" for e in own):
+    if not isinstance(error, Retry | Snooze):
+        return []
+    if any(each.is_handled or each.kind == "final" for each in own):
         return []
     handled = nearest([each for each in failures if each not in own], error, context=True)
     if own:  # the function of a step has raised it, and knows only of the steps inside that one
         names = {each.name for each in own}
         handled = [each for each in handled if any(step.name in names for step in each.outer)]
-    named = [each for each in failures if each.name in error.reopen]
+    names_to_reopen = error.reopen if isinstance(error, Retry) else ()
+    named = [each for each in failures if each.name in names_to_reopen]
     return [each for each in (*handled, *named) if each.number]

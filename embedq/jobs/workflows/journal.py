@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections import deque
 from collections.abc import Container
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from msgspec.structs import replace
 
 from embedq.clock import SystemClock, to_ms
-from embedq.decisions import Retry
+from embedq.decisions import Retry, Snooze
 from embedq.jobs.attempt import call_store, write_fenced
 from embedq.jobs.step_errors.stored_errors import encode_error
 from embedq.jobs.step_errors.substitutions import UNDEFINED
@@ -84,6 +85,7 @@ class Journal:
         #: Whether an earlier run has left the order of its timers for a replay to report.
         self.has_reordered_timers = bool(self._notes.get(job_state_keys.REORDERED_TIMERS))
         self._saving = new_lock()
+        self._snoozes = itertools.count(self.state.snoozes + 1)
         self.child_results = stored.child_results
         #: The stored errors that the run has not reached yet, by step.
         self.errors: dict[str, deque[StepError]] = {}
@@ -166,6 +168,10 @@ class Journal:
         """Return the number for a new error of a step."""
         self._last_numbers[name] = number = self._last_numbers.get(name, 0) + 1
         return number
+
+    def count_snooze(self) -> int:
+        """Return the job's new count of snoozes. Unlike an increment, it is safe to resend."""
+        return next(self._snoozes)
 
     def note_entries(self, count: int = 1) -> None:
         """Count new entries, and warn if they make the journal long."""
@@ -394,7 +400,7 @@ class Journal:
             each
             for each in stored
             if (not each.is_handled if each.number else each.actions == self.action_count)
-            and (isinstance(error, Retry) or not self._was_handled(each))
+            and (isinstance(error, Retry | Snooze) or not self._was_handled(each))
             and each.kind != "signal"
             and (each.kind == "returned" or error_identity(each.error) in handling)
         ]

@@ -9,7 +9,7 @@ from typing import Literal
 from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Opening
 from embedq.broker.redaction import safe_redactor
-from embedq.decisions import Reject
+from embedq.decisions import Reject, snooze_in
 from embedq.errors import EmbedqError, JobFailed, QueueNotFound, StaleLease, UsageError
 from embedq.jobs.attempt import (
     call_store,
@@ -54,7 +54,8 @@ def fail(waits: Waits, error: Exception) -> None:
         if journal is not None and _fail_with_journal(waits, journal, error):
             return
     finally:
-        save_step_failures(waits)
+        if snooze_in(error) is None:
+            save_step_failures(waits)
     if waits.is_permanent(error) and not isinstance(error, Reject):
         raise _permanent(error)
 
@@ -111,7 +112,7 @@ def _fail_with_journal(waits: Waits, journal: Journal, error: Exception) -> bool
     if any(each.kind != "caught" for each in among(others, [error])):
         raise _permanent(error)
     # The attempts start again after each new wait, which must not allow an endless loop.
-    for each in retried:
+    for each in retried if snooze_in(error) is None else ():
         repetitions = journal.reopened.get(each.name, 0) + 1
         if delivery.attempt < delivery.lease.max_attempts <= repetitions:
             raise PermanentFailure(

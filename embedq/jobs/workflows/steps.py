@@ -12,10 +12,10 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
-from embedq.broker.dispositions import release_for
+from embedq.broker.dispositions import Released, Snoozed, release_for
 from embedq.broker.redaction import safe_redactor
 from embedq.clock import SystemClock, to_ms
-from embedq.decisions import Reject, Retry
+from embedq.decisions import Reject, Retry, snooze_in
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, StaleLease, UsageError
 from embedq.jobs.attempt import (
     call_store,
@@ -325,8 +325,7 @@ class StepCall:
         if waits.is_cancellation(error):  # the compensation must not run the step again
             return self._interruption()
         earlier, number, now = self._retrying, self._error_number(), journal.now_ms()
-        # The job must not handle a failure of the store, which its next step would make final.
-        release = None if delivery.lease.has_start_marker else release_for(error)
+        release = self._release(error)
         if self._policy is None and release is None:
             return StepError(self._name, number, "caught", b"")
         # A shutdown or timeout may have caused the error. A suspension would repeat an outer step.
@@ -334,32 +333,41 @@ class StepCall:
             check_running(delivery)
         elif delivery.cancelled.requested or not delivery.lease.is_held:
             waits.suspend_until(self._running, now)
-        attempts, since = (
-            (1, now) if earlier is None else (earlier.attempts + 1, earlier.first_failed)
-        )
+        attempts = 1 if earlier is None else earlier.attempts + 1
+        since = earlier.first_failed if earlier is not None and earlier.attempts else now
         delay: float | None
         if release is not None:
-            attempts -= 1  # a failure of the store uses no attempt
+            attempts -= 1  # a snooze or a failure of the store uses no attempt
             delay = release.delay_s
         else:
             assert self._policy is not None  # noqa: S101
             delay = self._delay(self._policy, error, attempts, (now - since) / 1000)
         state: StepErrorState = "final" if delay is None else "retrying"
-        return StepError(self._name, number, state, b"", attempts, since, now + to_ms(delay or 0))
+        due = now + to_ms(delay or 0)
+        snoozes = journal.count_snooze() if isinstance(release, Snoozed) else 0
+        return StepError(self._name, number, state, b"", attempts, since, due, snoozes=snoozes)
+
+    def _release(self, error: Exception) -> Released | None:
+        """Return the delay of an error that repeats the step, whatever its retry policy."""
+        if (snooze := snooze_in(error)) is not None:
+            return Snoozed(delay_s=snooze.delay_s)
+        # The job must not handle a failure of the store, which its next step would make final.
+        return None if self._delivery.lease.has_start_marker else release_for(error)
 
     def _store_error(self, entry: StepError, error: Exception | None = None) -> None:
         """Store an entry that must survive a failure of the attempt."""
         if entry.state == "caught":
             return
         journal = self._waits.journal
-        if error is not None and entry.state != "interrupted":
+        if error is not None and entry.state != "interrupted" and not entry.snoozes:
             self._end_history(error)
             entry = replace(entry, error=encode_error(error))
         journal.save_errors([replace(entry, parent=self._running.parent)])
         journal.note_entries(self._retrying is None)
         if error is not None and entry.state != "interrupted":
             self._retrying = entry
-            self._log_failure(entry, reported_error(error))
+            if not entry.snoozes:
+                self._log_failure(entry, reported_error(error))
 
     def _log_failure(self, entry: StepError, error: BaseException) -> None:
         waits, seconds = self._waits, (entry.due - self._waits.journal.now_ms()) / 1000
@@ -384,7 +392,7 @@ class StepCall:
             )
         elif entry.state == "retrying":
             self._due = entry.due
-            if not isinstance(error, Retry):
+            if not (entry.snoozes or isinstance(error, Retry)):
                 record_step_error(self._delivery, error)
         return entry.state == "retrying"
 

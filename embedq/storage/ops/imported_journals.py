@@ -77,6 +77,8 @@ def _add_journal(tx: Transaction, seq: int, journal: Journal, seqs: Mapping[int,
         "INSERT INTO job_state(seq,continuations,cleanup,code) VALUES (?,?,?,?)",
         (seq, state.continuations, state.cleanup, msgspec.json.encode(state.code)),
     )
+    if state.snoozes:
+        set_state(db, seq, "snoozes", state.snoozes)
     for column, value in (("cause", state.cause), ("attempts", state.attempts | marker)):
         if value:
             set_state(db, seq, column, msgspec.json.encode(value))

@@ -43,6 +43,8 @@ class SaveStepErrors(Op, msgspec.Struct):
             retries = (each.attempts, each.first_failed, each.due)
             values = (each.name, each.number, each.state, each.error, *retries, each.turn)
             tx.execute(_SAVE_STEP_ERROR, (self.seq, *values, each.parent, crc32(each.error)))
+            if each.snoozes and each.snoozes > journal.get_state(tx.connection, self.seq).snoozes:
+                set_state(tx.connection, self.seq, "snoozes", each.snoozes)
             if each.state == "interrupted":
                 tx.workflows.start_cleanup(self.seq)
 

@@ -66,6 +66,9 @@ class StepError(msgspec.Struct, frozen=True):
     is_omitted: bool = False
     #: The step that contains it. A loaded journal omits it.
     parent: str | None = None
+    #: For a snooze, which has no `error`: the job's new count of snoozes. Otherwise, and in a
+    #: loaded journal, it is 0.
+    snoozes: int = 0
 
     @property
     def is_handled(self) -> bool:
@@ -125,6 +128,7 @@ class WorkflowState(msgspec.Struct, frozen=True):
     #: The other records have the keys of `job_state_keys`.
     attempts: dict[str, int] = {}
     code: StoredCode = StoredCode()
+    snoozes: int = 0
 
     @property
     def warnings(self) -> dict[str, bool]:
@@ -185,11 +189,11 @@ class _DisplayedError(msgspec.Struct):
 
 def get_state(db: Connection, seq: int) -> WorkflowState:
     """Return the state of a job, which has default values if none is stored."""
-    query = "SELECT origin,continuations,cleanup,cause,attempts,code FROM job_state WHERE seq=?"
-    row = db.execute(query, (seq,)).fetchone()
+    columns = "origin,continuations,cleanup,cause,attempts,code,snoozes"
+    row = db.execute(f"SELECT {columns} FROM job_state WHERE seq=?", (seq,)).fetchone()
     if row is None:
         return WorkflowState()
-    origin, continuations, cleanup, data, read, digests = row
+    origin, continuations, cleanup, data, read, digests, snoozes = row
     cause, attempts, code = None, {}, StoredCode()
     with suppress(ValueError):
         code = msgspec.json.decode(digests, type=StoredCode) if digests else code
@@ -197,7 +201,7 @@ def get_state(db: Connection, seq: int) -> WorkflowState:
         cause = msgspec.json.decode(data, type=Cause) if data else None
     with suppress(ValueError):
         attempts = msgspec.json.decode(read, type=dict[str, int]) if read else {}
-    return WorkflowState(origin, continuations, cleanup, cause, attempts, code)
+    return WorkflowState(origin, continuations, cleanup, cause, attempts, code, snoozes)
 
 
 def has_start_marker(db: Connection, seq: int) -> bool:
