@@ -3,11 +3,12 @@
 import multiprocessing
 import os
 import signal
+from contextlib import ExitStack
 
 import pytest
 
 from embedq import Broker, Delivery, RetryPolicy, Snooze, astep, step
-from tests.jobs.deploy import declare_in_worker, deploy, folder
+from tests.jobs.deploy import declare_in_worker, deploy, folder, load
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -56,8 +57,10 @@ def test_job_and_step_snooze_on_each_pool(deploy_pool, pool):
 @pytest.mark.parametrize("role", ["client", "host"])
 def test_prefetched_messages_snooze_without_an_attempt(path, role):
     seen = []
-    with Broker(path, role="host", durability="normal") as host:
-        broker = host if role == "host" else Broker(path, role="client")
+    with ExitStack() as stack:
+        if role == "client":
+            stack.enter_context(Broker(path, role="host", durability="normal"))
+        broker = Broker(path, role=role, durability="normal")
         queue = broker.queue("q", max_attempts=1)
         queue.put_many(range(500))
 
@@ -74,7 +77,7 @@ def test_prefetched_messages_snooze_without_an_attempt(path, role):
 
 
 def snooze_and_die():
-    broker, job = declared
+    broker, job = load()
     broker.start()
     handle = job.enqueue()
     wait_until(lambda: handle.status().snoozes)
