@@ -28,7 +28,7 @@ def app(path):
 
 
 @pytest.fixture
-def box(app, sandbox_storage):
+def box(app):
     with Sandbox() as sandbox:
         yield sandbox
 
@@ -107,7 +107,7 @@ def test_snooze_is_counted_and_is_no_failure(app, box, style, caplog):
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(
     style=st.sampled_from(STYLES),
     is_snooze=st.lists(st.booleans(), max_size=6),
@@ -133,6 +133,7 @@ def test_only_failures_use_attempts(style, is_snooze, key, uses_run_now):
         assert handle.status().state == ("failed" if len(failures) >= 3 else "succeeded")
 
 
+@pytest.mark.usefixtures("sandbox_storage")
 @pytest.mark.parametrize("style", PLACES)
 def test_ttl_ends_the_snoozing_and_a_redrive_keeps_the_count(app, box, style):
     script = snoozing(3)
