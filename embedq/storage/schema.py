@@ -507,6 +507,8 @@ CREATE INDEX schedule_job_name ON schedule_job (schedule);
 ALTER TABLE job_state ADD COLUMN started INTEGER;
 -- UTF-8: the limit key that a worker has computed, because the call has no such header.
 ALTER TABLE job_state ADD COLUMN limit_key BLOB;
+-- How often the job or one of its steps has raised Snooze.
+ALTER TABLE job_state ADD COLUMN snoozes INTEGER NOT NULL DEFAULT 0;
 
 -- The latest failed calls of steps that have no row in job_step_error. Only timelines read them.
 CREATE TABLE job_step_failure (
