@@ -18,7 +18,7 @@ from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, LimitExceeded
 from embedq.names import check_quota_name
 from embedq.policy import Duration
-from embedq.support.unknown_names import check_known, explain_attributes
+from embedq.support.unknown_names import check_known
 
 if TYPE_CHECKING:
     from embedq.app.backend import BackendHolder
@@ -36,7 +36,6 @@ class QuotaOptions(TypedDict, total=False):
     concurrency_per_key: int | None
 
 
-@explain_attributes
 class Quota(DeclaredQuota):
     """Limits that jobs and consumers of any queue share. `Broker.quota` returns it.
 
