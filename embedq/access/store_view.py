@@ -19,6 +19,7 @@ from embedq.ipc.runtime_dir import find_host
 from embedq.storage.ownership import find_owner
 from embedq.storage.read import browse, job_scan, jobs
 from embedq.storage.read.job_scan import JobFilter, LiveSpans, ScanResult
+from embedq.storage.read.limits import uses_quota
 from embedq.storage.read.open_deliveries import last_possibly_open, may_have_open
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.standalone import StandaloneReader
@@ -251,10 +252,13 @@ class StoreView(StoreQueries):
     def job_get(self, seq: int) -> jobs.JobRecord | None:
         """Return a job, or None if it does not exist or has expired."""
         record = super().job_get(seq)
-        may_run = record is not None and (
-            record.state == "running" or record.was_cancelled_while_running
-        )
-        return self._corrected(record, lambda h: h.admin.job_get(seq)) if may_run else record
+        if record is None:
+            return None
+        may_run = record.state == "running" or record.was_cancelled_while_running
+        may_wait = record.state in {"queued", "retrying"} and self.read(uses_quota, record.queue)
+        if may_run or may_wait:
+            return self._corrected(record, lambda host: host.admin.job_get(seq))
+        return record
 
     def job_states(self, seqs: Sequence[int]) -> list[tuple[int, str]]:
         """Return the current seq and the state of those jobs that exist."""

@@ -25,7 +25,7 @@ from embedq.broker.limits.options import (
 )
 from embedq.broker.limits.quota_status import stored_quotas
 from embedq.broker.limits.quotas import window_name
-from embedq.broker.limits.refusals import Refusal, host_refusals, refusals_of
+from embedq.broker.limits.refusals import Refusal, host_refusals, refusals_of, refusing_quota
 from embedq.broker.registry import get_group, get_queue
 from embedq.broker.retries import delaying_leases
 from embedq.broker.state import GroupState
@@ -151,6 +151,19 @@ def host_blockers(engine: Core, seq: int) -> Blockers | None:
         reasons.append(Blocker("store_stopped"))
     child = _waiting_child(engine.reader, record, partial(observe_job, engine))
     return Blockers(reasons, len(view.leased), view.claims, child)
+
+
+def delaying_quota(engine: Core, record: JobRecord) -> str | None:
+    """Return the name of a quota that delays a job that is due."""
+    if not is_waiting(record) or _record_blockers(record, engine.now_ms()):
+        return None
+    queue = engine.queues.get(record.queue)
+    for group in () if queue is None else list(queue.groups):
+        limiter = group.index.limiter
+        has_quota = isinstance(limiter, Limiter) and any(each.quotas for each in limiter.limits)
+        if has_quota and group.name == JOB_GROUP:
+            return refusing_quota(engine, group, record.seq)
+    return None
 
 
 def _waiting_child(

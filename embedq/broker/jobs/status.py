@@ -102,6 +102,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         kwargs: The keyword arguments, as JSON values.
         attempts: The number of attempts that have started. A suspension does not end an attempt.
         snoozes: How often the job or one of its steps has raised `Snooze`.
+        quota: The name of a quota that is delaying the job, or None. Lists do not set it.
         priority: The priority from 0 to 9.
         headers: The message headers.
         enqueued_at: When the job was enqueued.
@@ -167,6 +168,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     original_id: str = ""
     snoozes: int = 0
+    quota: str | None = None
 
     def __post_init__(self) -> None:
         if not self.original_id:  # the call is in an outbox, or 0.5.0 wrote this stored data
@@ -215,6 +217,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         kwargs=call.kwargs,
         attempts=record.attempts,
         snoozes=record.snoozes,
+        quota=record.quota,
         priority=record.priority,
         headers=headers,
         enqueued_at=to_datetime(record.enqueued),

@@ -11,6 +11,7 @@ from embedq.broker.core import Core
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.meter import Meter
 from embedq.broker.limits.options import Rate
+from embedq.broker.state import GroupState
 from embedq.clock import to_ms
 
 
@@ -42,6 +43,28 @@ def host_refusals(engine: Core, limiter: Limiter, seq: int) -> list[Refusal]:
         return found
     ahead = (scope.refused_by, False), (None if key is None else scope.refused.get(key), True)
     return [Refusal(by.name, "turn", is_per_key) for by, is_per_key in ahead if by and by.name]
+
+
+def refusing_quota(engine: Core, group: GroupState, seq: int) -> str | None:
+    """Return the quota of one of `host_refusals`, whatever the size of the windows."""
+
+    def find() -> str | None:
+        if not isinstance(limiter := group.index.limiter, Limiter):
+            return None
+        limiter.can_deliver(engine.now_ms())
+        scope, key, cost = limiter.classify_waiting(seq)
+        full = [
+            meter
+            for meter in scope.meters
+            for account in (None, key)
+            if not (meter.has_room(account, cost) and meter.has_slot(account))
+        ]
+        ahead = scope.refused_by, None if key is None else scope.refused.get(key)
+        return next((meter.name for meter in (*full, *ahead) if meter and meter.name), None)
+
+    with engine.writer.entry, engine.writer.lock:
+        engine.writer.settle()
+        return engine.writer.change(find)
 
 
 def refusals_of(

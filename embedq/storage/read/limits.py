@@ -48,6 +48,15 @@ def stored_limits_by_queue(connection: Connection) -> list[tuple[str, str]]:
     ).fetchall()
 
 
+def uses_quota(connection: Connection, queue: str) -> bool:
+    """Return whether the limits of one of a queue's groups may name a quota."""
+    rows = connection.execute(
+        f"SELECT limits FROM queue q {lookup('consumer_group g', 'g.queue=q.id')} WHERE q.name=?",
+        (queue,),
+    )
+    return any('"quotas"' in str(limits) for (limits,) in rows.fetchall())
+
+
 def stored_quotas(connection: Connection) -> list[tuple[str, str, str | None, str]]:
     """Return the name and the encoded key, declared values and changed values of each row."""
     return connection.execute("SELECT name,key,declared,overrides FROM quota").fetchall()
