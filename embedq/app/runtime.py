@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from embedq.app.roles import Node, open_node
 from embedq.app.settings import Settings
-from embedq.clock import Clock
+from embedq.clock import Clock, SystemClock
 from embedq.limits import Limits
 from embedq.support.imports import imported_module
 
@@ -68,6 +68,10 @@ class Runtime:
     def prepare_run(self, _join: Callable[[], object], /, *, burst: bool) -> bool:
         """Prepare `Broker.run`, and return whether it ends once no messages are left."""
         return burst
+
+    def wait_time(self) -> float:
+        """Return the time in seconds on the clock that the timeout of `prepare_wait` uses."""
+        return SystemClock.monotonic()
 
     def prepare_wait(self, _done: Callable[[], object], timeout: float | None, /) -> float | None:
         """Prepare a wait for handlers, and return how long the caller may block in real time."""

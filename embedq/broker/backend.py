@@ -127,6 +127,9 @@ class Backend(Protocol):
     def wait_for_job(self, seq: int, timeout: float) -> None:
         """Wait until a job finishes, for at most `timeout` seconds or one minute."""
 
+    def watch_job(self, seq: int, seen: bytes, timeout: float) -> bool:
+        """Wait for a change of a job. See `Admin.job_watch`."""
+
     def now_ms(self) -> int:
         """Return the host's wall-clock time in milliseconds."""
 

@@ -20,7 +20,7 @@ from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.encoding import body_too_large, check_batch, check_drafts, row_from_draft
 from embedq.broker.jobs.failure_handlers import enqueue_handlers
-from embedq.broker.jobs.resumption import index_resumed
+from embedq.broker.jobs.resumption import finish_commit
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
 from embedq.broker.limits.limiter import load_limits
@@ -99,6 +99,7 @@ class Engine:
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
         self.job_waiters = JobWaiters()
+        self.job_watchers = JobWaiters()
         self.result_waits: dict[Lease, set[int]] = {}
         self.finishing_writes: dict[int, float] = {}
         self.running_steps: dict[int, tuple[Lease, dict[str, int]]] = {}
@@ -141,7 +142,7 @@ class Engine:
         self.maintenance: Maintenance = Maintenance(self)
         store.workflows.now_ms = self.now_ms
         store.dead_jobs.before_commit = partial(enqueue_handlers, self)
-        self.writer.after_apply = partial(index_resumed, self)
+        self.writer.after_apply = partial(finish_commit, self)
         load_limits(self)
         on_fork(self)
 
@@ -185,6 +186,10 @@ class Engine:
     def wait_for_job(self, seq: int, timeout: float) -> None:
         """Call `Admin.job_wait`."""
         self.admin.job_wait(seq, timeout)
+
+    def watch_job(self, seq: int, seen: bytes, timeout: float) -> bool:
+        """Call `Admin.job_watch`."""
+        return self.admin.job_watch(seq, seen, timeout)
 
     def now_ms(self) -> int:
         """Return the wall-clock time in milliseconds."""
@@ -677,6 +682,7 @@ class Engine:
         self.deadlines.reset(lease for group in self.groups() for lease in group.leases.values())
         for queue in self.queues.values():
             queue.last = max(queue.last, self.store.last_seq)
+        self.job_watchers.wake(self.job_watchers.seqs())
 
     def forked_in_child(self) -> None:
         """Disable the engine in a forked child, because the parent remains the only host."""

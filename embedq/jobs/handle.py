@@ -6,7 +6,7 @@ import logging
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
@@ -30,6 +30,7 @@ from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
+from embedq.jobs.watch_timeout import WatchTimeout
 from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from embedq.broker import redactor as redaction
+    from embedq.broker.backend import Backend
     from embedq.broker.jobs import signal_keys, suspension, waiting
     from embedq.jobs import context as job_context, failures
     from embedq.jobs.encoding import results, signals
@@ -66,6 +68,8 @@ _warned: set[tuple[str, str]] = set()
 #: Concurrent waits per event loop. Each one occupies a task in the host.
 _ASYNC_WAITS_MAX: Final = 2_000
 _wait_slots: weakref.WeakValueDictionary[int, asyncio.Semaphore] = weakref.WeakValueDictionary()
+#: How often a watcher reads its job while other waits hold all slots.
+_NO_SLOT_POLL_S: Final = 2.0
 #: Timeouts use real time, so that a wait also ends under a virtual clock.
 _monotonic = SystemClock.monotonic
 #: While a call is in an outbox: how often a wait asks the host, and the application's database.
@@ -115,6 +119,9 @@ class JobHandle(Serializable, Generic[R]):
         """Return the job's state, timestamps, attempts, progress and steps."""
         record = self._record()
         self._unblock(record, is_poll=True)
+        return self._status_of(record)
+
+    def _status_of(self, record: JobRecord) -> JobStatus:
         if any(wait.error for wait in record.waits):  # the error of a step is stored unchanged
             hide = display_redactor(self._broker).for_body(record.body)
             waits = [replace(w, error=w.error and hide.step_error(w.error)) for w in record.waits]
@@ -177,13 +184,11 @@ class JobHandle(Serializable, Generic[R]):
             if check_at <= _monotonic() < deadline:
                 check_at = self._warn_if_stalled(record)
             seconds = self._remaining(record, deadline)
-            self._check_loop(record)
+            self._check_loop(record, "result()", "await handle.aresult()")
             if record.seq:
                 self._broker.backend.wait_for_job(record.seq, seconds)
             else:
-                until = _monotonic() + min(seconds, _OUTBOX_POLL_S)
-                while _monotonic() < until and self._is_in_outbox():
-                    time.sleep(_RELAY_POLL_S)
+                self._wait_for_relay(seconds)
         return self._outcome(record)
 
     async def aresult(self, timeout: Duration | None = None) -> R:
@@ -211,6 +216,95 @@ class JobHandle(Serializable, Generic[R]):
                     else:
                         await self._await_relay()
         return self._outcome(record)
+
+    def watch(self, timeout: Duration | None = None) -> Generator[JobStatus, None, None]:
+        """Yield the job's status now and after each change, until the job has finished.
+
+        A change is one of `state`, `progress` or `children`. A slow reader gets the latest status
+        and misses those in between. The last status is always that of the finished job, so a
+        failure or a cancellation raises no error.
+
+        Args:
+            timeout: How long to wait for the job to finish, from this call. None waits
+                indefinitely; 0 yields only the current status.
+
+        Raises:
+            TimeoutError: The job has not finished. It is not cancelled.
+            UsageError: See `result`.
+        """
+        return self._watch(WatchTimeout(self._broker.holder.runtime, _seconds(timeout)))
+
+    def awatch(self, timeout: Duration | None = None) -> AsyncGenerator[JobStatus, None]:
+        """Async variant of `watch`, for `async for`. It occupies no thread while it waits."""
+        return self._awatch(WatchTimeout(self._broker.holder.runtime, _seconds(timeout)))
+
+    def _watch(self, timeout: WatchTimeout) -> Generator[JobStatus, None, None]:
+        record = self._record(timeout.deadline)
+        if job_in(CURRENT_JOB) is not None and not timeout.has_passed:
+            self._warn_of_deadlock(record)
+        yield self._status_of(record)
+        while record.state not in FINAL_STATES:
+            seen = record.fingerprint()
+            deadline = timeout.prepare_wait(partial(self._has_changed, seen))
+            while not timeout.is_next(record := self._record(deadline), seen):
+                self._unblock(record)
+                self._wait_for_change(record, deadline)
+            yield self._status_of(record)
+
+    async def _awatch(self, timeout: WatchTimeout) -> AsyncGenerator[JobStatus, None]:
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
+
+        record = await self._arecord(timeout.deadline)
+        if job_in(CURRENT_JOB) is not None and not timeout.has_passed:
+            self._warn_of_deadlock(record)
+        yield await self._astatus_of(record)
+        while record.state not in FINAL_STATES:
+            seen = record.fingerprint()
+            deadline = await timeout.aprepare_wait(partial(self._has_changed, seen))
+            while not timeout.is_next(record := await self._arecord(deadline), seen):
+                if _is_in_job():
+                    await to_thread_or_here(self._unblock, record)
+                await self._await_change(record, deadline)
+            yield await self._astatus_of(record)
+
+    async def _astatus_of(self, record: JobRecord) -> JobStatus:
+        from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
+
+        if any(wait.error for wait in record.waits):  # the redaction rules are stored
+            return await to_thread_or_here(self._status_of, record)
+        return self._status_of(record)
+
+    def _has_changed(self, seen: bytes) -> bool:
+        self._unblock(record := self._record())
+        return record.fingerprint() != seen
+
+    def _wait_for_change(self, record: JobRecord, deadline: float) -> None:
+        """Return when the job may differ from `record`, or raise TimeoutError."""
+        seconds = self._time_left(record, deadline)
+        self._check_loop(record, "watch()", "async for status in handle.awatch()")
+        if not record.seq:
+            self._wait_for_relay(seconds)
+            return
+        while not self._broker.backend.watch_job(record.seq, record.fingerprint(), seconds):
+            if _monotonic() >= deadline:
+                return
+            seconds = self._time_left(record, deadline)
+
+    async def _await_change(self, record: JobRecord, deadline: float) -> None:
+        import asyncio  # noqa: PLC0415  # lazy import
+
+        seconds = self._time_left(record, deadline)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if seconds == math.inf else seconds):
+                if record.seq:
+                    await await_change(self._broker.backend, record)
+                else:
+                    await self._await_relay()
+
+    def _wait_for_relay(self, seconds: float) -> None:
+        until = _monotonic() + min(seconds, _OUTBOX_POLL_S)
+        while _monotonic() < until and self._is_in_outbox():
+            time.sleep(_RELAY_POLL_S)
 
     async def _await_relay(self) -> None:
         import asyncio  # noqa: PLC0415  # lazy import
@@ -365,7 +459,7 @@ class JobHandle(Serializable, Generic[R]):
             return False
         return holder.view.outbox_job(self.id) is None
 
-    def _check_loop(self, record: JobRecord) -> None:
+    def _check_loop(self, record: JobRecord, call: str, async_call: str) -> None:
         runner = self._broker.holder.runner
         if not runner:
             return
@@ -375,8 +469,8 @@ class JobHandle(Serializable, Generic[R]):
                 if route and not route.is_async:
                     continue
                 raise UsageError(
-                    f"result() would block the event loop that runs job {record.name!r}",
-                    hint="use `await handle.aresult()`",
+                    f"{call} would block the event loop that runs job {record.name!r}",
+                    hint=f"use `{async_call}`",
                 )
 
     def _warn_of_deadlock(self, record: JobRecord) -> None:
@@ -419,6 +513,9 @@ class JobHandle(Serializable, Generic[R]):
         return record.state in FINAL_STATES
 
     def _remaining(self, record: JobRecord, deadline: float) -> float:
+        return min(self._time_left(record, deadline), waiting.WAIT_MAX_S, WARN_AFTER_S)
+
+    def _time_left(self, record: JobRecord, deadline: float) -> float:
         seconds, path = deadline - _monotonic(), self._broker.holder.path
         if seconds <= 0 and not record.seq:
             raise TimeoutError(
@@ -439,7 +536,7 @@ class JobHandle(Serializable, Generic[R]):
         if exit_waits is not None and exit_waits.applies_to(self._broker.backend.path):
             exit_waits.check_job(self._broker.backend, record)
             seconds = min(seconds, exit_waits.POLL_S)
-        return min(seconds, waiting.WAIT_MAX_S, WARN_AFTER_S)
+        return seconds
 
     def _outcome(self, record: JobRecord) -> R:
         label = f"job {record.name!r} ({self.id})"
@@ -473,6 +570,26 @@ def wait_slots() -> asyncio.Semaphore:
 
     loop_id = id(asyncio.get_running_loop())
     return _wait_slots.setdefault(loop_id, asyncio.Semaphore(_ASYNC_WAITS_MAX))
+
+
+async def await_change(backend: Backend, record: JobRecord) -> None:
+    """Return when a stored job may differ from `record`."""
+    import asyncio  # noqa: PLC0415  # lazy import
+
+    slots = wait_slots()
+    if slots.locked():  # Other waits can hold all slots indefinitely.
+        await asyncio.sleep(_NO_SLOT_POLL_S)
+        return
+    async with slots:
+        seen = record.fingerprint()
+        while not await backend.acall("job_watch", record.seq, seen, waiting.WAIT_MAX_S):
+            if slots.locked() or _is_exiting(backend):  # a waiting `aresult` may need the slot
+                return
+
+
+def _is_exiting(backend: Backend) -> bool:
+    exit_waits = imported_module("embedq.broker.exit_waits")
+    return exit_waits is not None and bool(exit_waits.applies_to(backend.path))
 
 
 def display_redactor(broker: JobBroker) -> redaction.Redactor:

@@ -87,6 +87,9 @@ class JobRuntime(Protocol):
     async def arun_due_jobs(self) -> None:
         """Async variant of `run_due_jobs`."""
 
+    def wait_time(self) -> float:
+        """Return the time in seconds on the clock that the timeout of `prepare_wait` uses."""
+
     def prepare_wait(self, done: Callable[[], object], timeout: float | None, /) -> float | None:
         """Prepare a wait for handlers, and return how long the caller may block in real time."""
 

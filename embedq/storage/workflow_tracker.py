@@ -126,6 +126,8 @@ class WorkflowTracker:
         self.next_due: int | None = None
         #: The jobs that the latest commit resumed. The engine empties the list.
         self.resumed: list[Resumed] = []
+        #: The jobs that it has resumed or whose children it has counted. The engine empties it.
+        self.changed: set[int] = set()
         #: Increases whenever the number of suspended jobs may have changed.
         self.version = 0
         self._ended: set[int] = set()
@@ -249,13 +251,17 @@ class WorkflowTracker:
     def finish_if_complete(self, wait: int) -> bool:
         """Finish a gather if all its children have ended, or a `first` if one has."""
         row = self._db.execute(
-            "SELECT seq,signals FROM job_wait WHERE id=? AND state='open' "
-            "AND succeeded+failed>=CASE WHEN signals IS NULL THEN total ELSE 1 END",
+            "SELECT seq,signals,state='open' "
+            "AND succeeded+failed>=CASE WHEN signals IS NULL THEN total ELSE 1 END "
+            "FROM job_wait WHERE id=?",
             (wait,),
         ).fetchone()
         if row is None:
             return False
-        seq, signals = row
+        seq, signals, is_complete = row
+        self.changed.add(seq)
+        if not is_complete:
+            return False
         winner = None
         if signals is not None:
             position, state = self._db.execute(_FIRST_CHILD, (wait,)).fetchone()
@@ -318,6 +324,7 @@ class WorkflowTracker:
         if rows:
             self._db.execute(_RESUME, {"now": now, "seq": seq, "suspended": SUSPENDED})
             self.resumed += map(Resumed._make, rows)
+            self.changed.add(seq)
             self.version += 1
 
     def _restart_attempts(self, seq: int) -> None:

@@ -91,6 +91,10 @@ class SandboxRuntime(Runtime):
         join()
         return True
 
+    def wait_time(self) -> float:
+        """Return the virtual time."""
+        return self._clock.time()
+
     def prepare_wait(self, done: Callable[[], object], timeout: float | None, /) -> float:
         """Complete the wait in virtual time."""
         self._sandbox.run_until(done, timeout)

@@ -38,7 +38,7 @@ READS = {
     "job_first_seq", "job_get", "job_history", "job_journal", "job_list", "job_logs", "job_queues",
     "job_reopenable", "job_scan", "job_signatures", "job_stats", "job_step_error",
     "job_step_result", "job_outline", "job_timeline", "job_totals", "job_wait", "leased",
-    "limit_keys_wait", "limits", "message_page", "messages",
+    "job_watch", "limit_keys_wait", "limits", "message_page", "messages",
     "newest_batch", "outbox_generation", "outbox_job", "outbox_keys", "outbox_reports", "peek",
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",

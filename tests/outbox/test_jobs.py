@@ -106,6 +106,27 @@ def test_relayed_row_does_not_replace_a_newer_direct_call(brokers, database):
         assert sorted(each.args for each in broker.jobs.list()) == [[2], [3]]
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_watch_follows_a_call_from_the_outbox_to_its_result(brokers, database, is_async):
+    broker = brokers()
+    handle = enqueue(database, broker.job(lambda n: 2 * n, name="double"), 21)
+
+    def watch(timeout):
+        async def collect():
+            return [each async for each in handle.awatch(timeout)]
+
+        return asyncio.run(collect()) if is_async else list(handle.watch(timeout))
+
+    with pytest.raises(TimeoutError, match="still in the outbox"):
+        watch(0.02)
+    begun = handle.watch(TIMEOUT_S)
+    assert (first := next(begun)).state == "queued"
+    assert first.id == handle.id
+    with broker:
+        assert watch(TIMEOUT_S)[-1].result == 42
+        assert [each.result for each in begun] == [42]
+
+
 def test_handle_from_the_enqueue_to_the_result(brokers, database, path):
     broker = brokers()
     double = broker.job(lambda n: 2 * n, name="double")

@@ -7,6 +7,7 @@ from typing import Final
 
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.run_now import run_now
+from embedq.broker.jobs.watchers import wake_watchers
 from embedq.broker.purge import PurgeTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import QueueState
@@ -18,12 +19,15 @@ from embedq.storage.read import jobs as job_queries, journal, workflows as workf
 _CANCEL_BATCH: Final = 500
 
 
-def index_resumed(engine: Core) -> None:
-    """Index the jobs and failure handlers that a commit has made ready. Requires the lock."""
+def finish_commit(engine: Core, ops: Sequence[Op]) -> None:
+    """Wake a commit's watchers, and index the jobs that it has made ready. Requires the lock."""
     store = engine.store
     while store.dead_jobs.after_commit:
         store.dead_jobs.after_commit.pop()()
     tracker = store.workflows
+    if engine.job_watchers.callbacks:
+        wake_watchers(engine, ops)
+    tracker.changed.clear()
     if tracker.next_due is not None:
         engine.maintenance.wake_at(tracker.next_due)
     if not tracker.resumed:

@@ -1,4 +1,4 @@
-"""Callers that wait for jobs to finish."""
+"""Callers that wait for jobs to finish or to change."""
 
 from __future__ import annotations
 
@@ -13,30 +13,31 @@ class JobWaiters:
 
     def __init__(self) -> None:
         self._lock = new_rlock()
-        self._waiters: dict[int, set[Callable[[], object]]] = {}
+        #: Other code may only test this, which needs no lock.
+        self.callbacks: dict[int, set[Callable[[], object]]] = {}
 
     @contextmanager
     def watch(self, seq: int, callback: Callable[[], object]) -> Iterator[None]:
-        """Call `callback` if the job finishes before the block exits."""
+        """Call `callback` if the job's waiters are woken before the block exits."""
         try:
             with self._lock:
-                self._waiters.setdefault(seq, set()).add(callback)
+                self.callbacks.setdefault(seq, set()).add(callback)
             yield
         finally:
             with self._lock:
-                callbacks = self._waiters.get(seq, set())
+                callbacks = self.callbacks.get(seq, set())
                 callbacks.discard(callback)
                 if not callbacks:
-                    self._waiters.pop(seq, None)
+                    self.callbacks.pop(seq, None)
 
     def seqs(self) -> list[int]:
         """Return the jobs that have waiters."""
-        return list(self._waiters)
+        return list(self.callbacks)
 
     def wake(self, seqs: Iterable[int]) -> None:
         """Call and remove the waiters of these jobs."""
-        if self._waiters:
+        if self.callbacks:
             with self._lock:
-                callbacks = [each for seq in seqs for each in self._waiters.pop(seq, ())]
+                callbacks = [each for seq in seqs for each in self.callbacks.pop(seq, ())]
             for callback in callbacks:
                 callback()

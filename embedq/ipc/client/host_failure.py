@@ -23,7 +23,7 @@ STOPPED_CODES: Final = frozenset({StoreFailed.code, StoreCorrupt.code, StoreClos
 #: The reasons for refusing a session that a later attempt or another host may not have.
 TEMPORARY_REFUSALS: Final = STOPPED_CODES | {StoreBusy.code, StoreFull.code}
 #: The RPC methods with which a caller waits for the result of a job.
-_RESULT_METHODS: Final = frozenset({"job_get", "job_wait", "outbox_job"})
+_RESULT_METHODS: Final = frozenset({"job_get", "job_wait", "job_watch", "outbox_job"})
 
 
 def waits_for_next_host(request: protocol.Request) -> bool:

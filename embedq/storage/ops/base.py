@@ -117,6 +117,15 @@ class Op:
         """Run the operation's SQL and set its results. It may be repeated after a rollback."""
         raise TypeError(f"{type(self).__name__} does not implement execute()")
 
+    def changed_seqs(self) -> Iterable[int] | None:
+        """Return the messages whose watchers the commit must wake, or None for all of them.
+
+        By default, these are in the field `seq` or `seqs`. An operation that changes the state,
+        progress or children of other unfinished jobs must override this.
+        """
+        seq = getattr(self, "seq", None)
+        return (getattr(self, "seqs", None) or ()) if seq is None else (seq,)
+
     def execute_alone(self, tx: Transaction) -> int:  # noqa: ARG002
         """Run as the only operation of a commit, if there is a fast path for this case.
 

@@ -410,6 +410,9 @@ class Redrive(Op, msgspec.Struct):
     #: Whether each job continues although its code has changed.
     accepts_changes: bool = False
 
+    def changed_seqs(self) -> None:
+        """Wake all watchers, because the parent of a redriven child counts one failure less."""
+
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.skipped, self.excluded = [], [], {}
         stored: dict[int, int] = {}  # the new seq of each old one

@@ -168,6 +168,9 @@ class Supersede(Op, msgspec.Struct):
     now: int
     failures: int = 0
 
+    def changed_seqs(self) -> list[int]:
+        return [self.old]
+
     def execute(self, tx: Transaction) -> None:
         old, new = self.old, self.new
         if tx.execute(_SAVE_REDRIVE, (self.now, old, self.now + RECORD_TTL_MS, new, old)).rowcount:

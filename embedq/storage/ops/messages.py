@@ -119,6 +119,10 @@ class PutRows(Op, msgspec.Struct, eq=False):
     #: The seqs that `count_held` has found.
     holders: Sequence[int] = ()
 
+    def changed_seqs(self) -> list[int]:
+        """Return the debounced calls, which are delayed again."""
+        return list(self.replaced)
+
     def body_size(self, position: int) -> int:
         """Return the size of the body at an index of the put."""
         return len(self.rows[position].body)
