@@ -58,6 +58,8 @@ PAGES: Final[Mapping[str, View]] = {
     "/workers": monitoring.workers,
     "/metrics": monitoring.metrics,
 }
+#: The event streams that update pages.
+EVENT_STREAMS: Final[Mapping[str, View]] = {"/job/events": jobs.job_changes}
 #: For each action, the view that asks for confirmation (GET) and the one that performs it (POST).
 ACTIONS: Final[Mapping[str, tuple[View | None, View]]] = {
     "/queue/pause": (None, queue_actions.pause),
@@ -206,6 +208,8 @@ class Dashboard:
             view = None
         elif path in PAGES:
             view = None if is_post else PAGES[path]
+        elif path in EVENT_STREAMS:
+            view = None if is_post else EVENT_STREAMS[path]
         else:
             raise HTTPException(HTTPStatus.NOT_FOUND, _NOT_FOUND)
         if view is None:
@@ -241,7 +245,7 @@ class Dashboard:
 
 def is_route(path: str) -> bool:
     """Return whether the dashboard serves a path."""
-    routes = PAGES, ACTIONS, _STATIC_TYPES, _SESSION_PATHS, {"/healthz"}
+    routes = PAGES, EVENT_STREAMS, ACTIONS, _STATIC_TYPES, _SESSION_PATHS, {"/healthz"}
     return any(path in each for each in routes)
 
 

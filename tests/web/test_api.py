@@ -235,7 +235,7 @@ def test_call_skips_the_former_queue_that_a_moved_job_still_consumes(broker, api
 
 
 def test_options_are_those_of_the_command(broker, api):
-    others = {"name", "arguments", "queue", "csv", "encoding", *CSV_OPTIONS}
+    others = {"name", "arguments", "queue", "csv", "encoding", "wait", *CSV_OPTIONS}
     options = {each.name for each in enqueue_command.params} - others
     assert options - set(GlobalOptions.__annotations__) == set(NewJob.__struct_fields__[3:])
     given = {"delay": "1h", "ttl": 7200, "priority": 3, "ordering_key": "o", "limit_key": "k"}

@@ -136,12 +136,44 @@ async function refresh() {
   return "";
 }
 
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+// Reports the changes of a page that has an event stream.
+class Changes {
+  #source = null;
+  #latest = "";
+  #next = Promise.withResolvers();
+
+  // Browsers allow only six connections to a server, so a hidden page must not keep one.
+  listen(isWanted) {
+    const path = isWanted && !document.hidden && byId("content").dataset.events;
+    if (!path) {
+      this.#source?.close();
+      this.#source = null;
+    } else if (!this.#source) {
+      this.#source = new EventSource(new URL(path, HOME_URL));
+      this.#source.onmessage = ({ data }) => {
+        if (data !== this.#latest) this.#next.resolve();
+        this.#latest = data;
+      };
+    }
+  }
+
+  // Wait for a change since the previous call has returned, for at most `ms`.
+  async wait(ms) {
+    await Promise.race([this.#next.promise, sleep(ms)]);
+    this.#next = Promise.withResolvers();
+  }
+}
+
 async function runLiveUpdates() {
   const button = byId("live");
   const interval = () => Number(byId("content").dataset.refresh);
   let paused = false;
   let problem = "";
+  const changes = new Changes();
   const show = () => {
+    changes.listen(!paused);
     button.hidden = !interval();
     button.textContent = paused ? "Paused" : problem ? "Stale" : "Live";
     button.className = `quiet ${paused ? "neutral" : problem ? "warning" : "ok"}`;
@@ -153,11 +185,13 @@ async function runLiveUpdates() {
     paused = !paused;
     show();
   });
+  document.addEventListener("visibilitychange", show);
   let elapsed = 0;
   for (show(); interval(); show()) {
     // Back off if the server is slow or unreachable.
-    const delay = Math.max(interval(), problem ? 2000 : Math.min(3 * elapsed, 10000));
-    await new Promise((resolve) => setTimeout(resolve, delay));
+    const backoff = problem ? 2000 : Math.min(3 * elapsed, 10000);
+    await sleep(backoff);
+    await changes.wait(interval() - backoff);
     const inUse = document.querySelector(IN_USE) || !getSelection().isCollapsed;
     if (paused || inUse || document.hidden) continue;
     const started = performance.now();

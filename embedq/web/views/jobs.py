@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +20,9 @@ from embedq.jobs.logs.records import displayed_records
 from embedq.jobs.status import job_status
 from embedq.support.stored_result import is_unstored
 from embedq.web.context import Context
+from embedq.web.event_stream import EventStream
+from embedq.web.job_events import page_events
+from embedq.web.security import BLOCKING
 from embedq.web.time_axis import time_axis
 from embedq.web.views.dead_letters import letter_body
 
@@ -53,6 +57,14 @@ def _may_still_run(context: Context, record: JobRecord) -> bool:
     """Return whether a cancelled job is running, or its worker may not have reported that yet."""
     is_recent = context.seconds_since(record.finished or 0) < REPORT_TTL_S
     return record.is_still_running or (record.was_cancelled_while_running and is_recent)
+
+
+def job_changes(context: Context) -> Response:
+    """Send an event for each change of a job, so that its page is updated at once."""
+    job_id = context.text("id")
+    if BLOCKING in context.request.scope or context.request.method == "HEAD":
+        return Response(status_code=HTTPStatus.NO_CONTENT)  # a stream would occupy a thread
+    return EventStream(page_events(context.source, job_id))
 
 
 def job_detail(context: Context) -> Response:
