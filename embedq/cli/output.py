@@ -137,6 +137,12 @@ def discard_output() -> None:
         os.close(devnull)
 
 
+def bar_text(part: float) -> str:
+    """Return a bar that is filled to a part from 0 to 1."""
+    filled = "#" * round(_BAR_WIDTH * min(1.0, max(0.0, part)))
+    return f"[{filled:-<{_BAR_WIDTH}}]"
+
+
 class Progress:
     """A progress bar on standard error, shown only on a terminal."""
 
@@ -173,12 +179,14 @@ class Progress:
         self._next_redraw = now + _REDRAW_S
         if total > 0:
             part = min(1.0, done / total)
-            bar = "#" * round(_BAR_WIDTH * part)
-            self._draw(
-                f"{self._label}  [{bar:-<{_BAR_WIDTH}}]  {done:,} of {total:,}  {part:4.0%}"
-            )
+            self._draw(f"{self._label}  {bar_text(part)}  {done:,} of {total:,}  {part:4.0%}")
         else:
             self._draw(f"{self._label}  {done:,}" if done else self._label)
+
+    def show(self, text: str) -> None:
+        """Replace the line at once. The caller must have escaped control characters."""
+        if self._visible:
+            self._draw(text)
 
     def _draw(self, text: str) -> None:
         with suppress(OSError):

@@ -237,6 +237,7 @@ jobs = LazyGroup(
         "list": _command("jobs.list_jobs", "List or search jobs, newest first."),
         "count": _command("jobs.count", "Count jobs by state."),
         "show": _command("jobs.show", "Show a job's status and result."),
+        "watch": _command("job_watch.watch", "Wait for a job, and print its result."),
         "stats": _command("history.job_stats", "Show count, failures, p50 and p95 by job name."),
         "enqueue": _command("enqueue", "Enqueue a call, or one per CSV row."),
         "run-now": _command("job_actions.run_now", "Run delayed or retrying jobs now."),

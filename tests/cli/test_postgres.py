@@ -44,6 +44,7 @@ READS = {
     "jobs count": "failed",
     "jobs show {done}": "render",
     "jobs show {failed}": "unknown recipient",
+    "jobs watch {done} --json": "succeeded",
     "jobs stats": "mail",
     "jobs stats mail": "COUNT",
     "schedules list": "nightly",

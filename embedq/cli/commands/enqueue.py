@@ -67,6 +67,7 @@ _parse_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
     "--unique-key", metavar="KEY", help="Skip the call if one with this key is waiting or running."
 )
 @click.option("--limit-key", metavar="KEY", help="The key for the job's per-key limits.")
+@click.option("--wait", is_flag=True, help="Wait for the result, as `embedq jobs watch` does.")
 @message_options
 @with_global_options
 def enqueue(
@@ -76,6 +77,8 @@ def enqueue(
     arguments: Sequence[str],
     queue: str | None,
     csv: str | None,
+    *,
+    wait: bool,
     **options: Any,  # noqa: ANN401
 ) -> None:
     """Enqueue a call of the job NAME and print its id.
@@ -96,15 +99,24 @@ def enqueue(
     if queue is not None:
         check_queue_name(queue)
     check_csv_options(options, csv=csv is not None)
+    if wait and csv is not None:
+        raise click.UsageError("--wait follows a single call; use only one of --wait and --csv")
     call = _parse_arguments(name, arguments)
     producer = _Producer(common, name, queue, _put_options(name, options, csv=csv is not None))
     if csv is not None:
         _enqueue_rows(common, producer, call, csv, options)
         return
     [receipt] = producer.store([[msgspec.json.encode(call)]])
-    output.print_result(producer.describe(receipt), receipt.id, as_json=common.json)
+    if wait:
+        output.note(f"waiting for job {receipt.id}", as_json=common.json)
+    else:
+        output.print_result(producer.describe(receipt), receipt.id, as_json=common.json)
     if receipt.duplicate:
         output.note("not stored again: an earlier call has this key", as_json=common.json)
+    if wait:
+        from embedq.cli.commands.job_watch import wait_and_print  # noqa: PLC0415  # lazy import
+
+        wait_and_print(common, receipt.id)
 
 
 def _parse_arguments(name: str, arguments: Sequence[str]) -> Call:

@@ -191,7 +191,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
     arguments = format_arguments(record, signatures.get(record.name, ()))
     children = ABSENT
     if status.children is not None:
-        children = _children(status.children)
+        children = children_text(status.children)
     pairs = [
         ("id", status.id),
         ("job", _call_text(status, arguments)),
@@ -210,10 +210,10 @@ def show(common: GlobalOptions, job_id: str) -> None:
         ("started", timestamp(record.started)),
         ("finished", timestamp(record.finished)),
         ("duration", elapsed(status.duration_s)),
-        ("progress", _progress(status.progress)),
+        ("progress", progress_text(status.progress)),
         *[("signal", _signal(each)) for each in status.signals],
         *[("failure", _failure(*each)) for each in zip(record.failures, workers, strict=True)],
-        ("result", _result(record)),
+        ("result", result_text(record)),
         ("reason", status.reason or ABSENT),
     ]
     output.echo(fields([pair for pair in pairs if pair[1] != ABSENT]))
@@ -307,7 +307,8 @@ def _json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _result(record: JobRecord) -> str:
+def result_text(record: JobRecord) -> str:
+    """Return the result of a job as JSON, or why it has none."""
     if record.state != "succeeded":
         return ABSENT
     if record.expired:
@@ -326,13 +327,14 @@ def _wait(wait: WaitStatus) -> str:
     if wait.kind == "first" and wait.signals:
         details.append(f"signal {' or '.join(map(_json, wait.signals))}")
     if wait.children is not None:
-        details.append(_children(wait.children))
+        details.append(children_text(wait.children))
     if wait.error is not None:
         details.append(truncate(error_summary(wait.error), _ERROR_CHARS))
     return f"{text}: {', '.join(details)}" if details else text
 
 
-def _children(counts: ChildCounts) -> str:
+def children_text(counts: ChildCounts) -> str:
+    """Describe the counts of a job's children."""
     failed = f", {number(counts.failed)} failed or cancelled" if counts.failed else ""
     return f"{number(counts.succeeded)}/{number(counts.total)} succeeded{failed}"
 
@@ -347,10 +349,11 @@ def _summary(record: JobRecord) -> str:
         return error_summary(record.errors[-1])
     if record.failures and record.state not in {"failed", "running"}:
         return f"earlier: {error_summary(record.failures[-1].error)}"
-    return record.reason or _progress(record.progress)
+    return record.reason or progress_text(record.progress)
 
 
-def _progress(progress: JobProgress | None) -> str:
+def progress_text(progress: JobProgress | None) -> str:
+    """Describe a progress report."""
     if progress is None:
         return ABSENT
     total = "" if progress.total is None else f"/{progress.total}"
