@@ -97,6 +97,8 @@ def test_cases_inherit_the_python_path_after_the_checkout(tmp_path, monkeypatch)
         ("producer_processes", "^enqueue, 4 processes$", "enqueue, 4 processes"),
         ("clients", "^get . put", "get + put + ack"),
         ("http_api", "in a client", "client's POST /jobs"),
+        ("watch", "idle", "idle watchers, % of the host's core"),
+        ("watch", "change", "progress to a client's watcher, p50 ms"),
     ],
 )
 def test_case_with_clients_prints_a_row(suite, pattern, row, tmp_path, capsys):

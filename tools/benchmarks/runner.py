@@ -48,6 +48,7 @@ SUITES = (
     *DEFAULT_SUITES,
     "clients",
     "job_features",
+    "watch",
     "migration",
     "growth",
     *POSTGRES_SUITES,
