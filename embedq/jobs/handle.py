@@ -582,7 +582,7 @@ async def await_change(backend: Backend, record: JobRecord) -> None:
         return
     async with slots:
         seen = record.fingerprint()
-        while not await backend.acall("job_watch", record.seq, seen, waiting.WAIT_MAX_S):
+        while not await backend.acall("job_watch", record.seq, seen, waiting.WATCH_MAX_S):
             if slots.locked() or _is_exiting(backend):  # a waiting `aresult` may need the slot
                 return
 

@@ -11,6 +11,7 @@ import pytest
 
 import embedq
 from embedq import Broker
+from embedq.broker.claim import ClaimTask
 from embedq.broker.jobs import waiting
 from embedq.errors import InvalidOption, JobNotFound
 from embedq.jobs import handle as handles
@@ -22,8 +23,8 @@ from tests.processes import TIMEOUT_S
 
 @pytest.fixture(autouse=True)
 def endless_waits(monkeypatch):
-    """Make a missing wakeup fail the test, although the host's wait would end after a minute."""
-    monkeypatch.setattr(waiting, "WAIT_MAX_S", 100 * TIMEOUT_S)
+    """Make a missing wakeup fail the test, although the host's wait would end by itself."""
+    monkeypatch.setattr(waiting, "WATCH_MAX_S", 100 * TIMEOUT_S)
 
 
 @pytest.fixture(params=["client-sync", "host-async"])
@@ -118,9 +119,17 @@ def app(request, path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_watched_job_in_a_backlog_is_seen_to_start(app, tmp_path):
-    """A prefetched job would start without a commit."""
+def test_watched_job_in_a_backlog_is_seen_to_start_and_is_not_prefetched(
+    app, tmp_path, monkeypatch
+):
     gate, job = tmp_path / "gate", app.job
+    prefetched, register = [], ClaimTask._register
+
+    def record_prefetches(claim, start):
+        register(claim, start)
+        prefetched.extend(each.seq for each in claim.leases if each.prefetched_by is not None)
+
+    monkeypatch.setattr(ClaimTask, "_register", record_prefetches)
     with ThreadPoolExecutor() as threads, app.broker as host:
         host.queue("wait").pause()
         host.jobs.enqueue_many(job.call(None) for _ in range(300))
@@ -129,6 +138,7 @@ def test_watched_job_in_a_backlog_is_seen_to_start(app, tmp_path):
         watcher = Watcher(threads, handle, is_async=False)
         assert watcher.after(host.queue("wait").resume).state == "running"
         assert watcher.after(gate.touch).state == "succeeded"
+        assert host.backend.ids.decode(handle.id) not in prefetched
         later[-1].result(TIMEOUT_S)
 
 

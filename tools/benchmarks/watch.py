@@ -11,9 +11,7 @@ from typing import Any
 from benchmarks.measure import TIMEOUT_S, Case, Run
 from benchmarks.postgres_processes import remote_host
 from embedq import Broker, JobHandle, current_job
-
-#: A watcher renews its wait each minute, so the measurement spans one renewal of each.
-IDLE_S = 60
+from embedq.broker.jobs.waiting import WATCH_MAX_S
 
 
 def cpu_seconds(pid: int) -> float:
@@ -45,12 +43,12 @@ async def idle_cost(pid: int, handles: list[JobHandle[Any]], seconds: float) -> 
 
 def idle_watchers(run: Run) -> dict[str, float]:
     """Watch 1,000 delayed jobs from a client. The host is another process."""
-    seconds = IDLE_S * min(1, run.scale)
+    seconds = WATCH_MAX_S * min(1, run.scale)  # so that each watcher renews its wait once
     with remote_host(str(run.path), "socket") as pid, Broker(run.path, role="client") as client:
         job = client.jobs.named("later", queue="later").using(delay="1d")
         handles = [job.enqueue() for _ in range(run.count(1000))]
         return {
-            "no watchers, % of the host's core": asyncio.run(percent_of_core(pid, seconds / 6)),
+            "no watchers, % of the host's core": asyncio.run(percent_of_core(pid, seconds / 12)),
             "idle watchers, % of the host's core": asyncio.run(idle_cost(pid, handles, seconds)),
         }
 

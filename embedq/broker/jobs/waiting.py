@@ -13,6 +13,8 @@ from embedq.support.wakeup import Wakeup
 
 #: The longest single wait. It limits how long the host keeps a request that its client abandoned.
 WAIT_MAX_S: Final = 60.0
+#: The longest wait for a change. Its renewal, with one read, is all that an idle watcher costs.
+WATCH_MAX_S: Final = 120.0
 
 
 def wait_for_job(engine: Core, seq: int, timeout: float) -> None:
@@ -41,7 +43,7 @@ async def await_job(engine: Core, seq: int, timeout: float) -> None:
 def wait_for_change(engine: Core, seq: int, seen: bytes, timeout: float) -> bool:
     """Implement `Admin.job_watch`."""
     woken = Wakeup()
-    limit = min(timeout, WAIT_MAX_S)
+    limit = min(timeout, WATCH_MAX_S)
     with engine.job_waiters.watch(seq, woken.set), engine.job_watchers.watch(seq, woken.set):
         seconds = _seconds_until_change(engine, seq, seen)
         return seconds <= 0 or woken.wait(min(seconds, limit)) or seconds <= limit
@@ -57,7 +59,7 @@ async def await_change(engine: Core, seq: int, seen: bytes, timeout: float) -> b
     loop, bridge = current_bridge()
     woken: asyncio.Future[None] = loop.create_future()
     wake = partial(bridge.resolve, woken)
-    limit = min(timeout, WAIT_MAX_S)
+    limit = min(timeout, WATCH_MAX_S)
     with engine.job_waiters.watch(seq, wake), engine.job_watchers.watch(seq, wake):
         seconds = await to_thread_or_here(_seconds_until_change, engine, seq, seen)
         if seconds > 0:

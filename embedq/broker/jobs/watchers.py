@@ -25,7 +25,7 @@ def wake_watchers(engine: Core, ops: Sequence[Op]) -> None:
 def from_first_watched(engine: Core, seqs: list[int]) -> list[int]:
     """Return the messages that a claim must not prefetch: a watched job, and all after it.
 
-    A prefetched job starts without a commit, so its watchers would not be woken.
+    Otherwise each claim would wake the watchers, whose reads recall the prefetched messages.
     """
     watched = engine.job_watchers.callbacks
     return list(dropwhile(lambda seq: seq not in watched, seqs))

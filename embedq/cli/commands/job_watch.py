@@ -14,7 +14,7 @@ import click
 from embedq.access.observer import NO_RESPONSE, Observer
 from embedq.access.records import FINAL_STATES, JobRecord
 from embedq.access.view import HostView, View
-from embedq.broker.jobs.waiting import WAIT_MAX_S
+from embedq.broker.jobs.waiting import WATCH_MAX_S
 from embedq.cli import database, output
 from embedq.cli.commands.jobs import children_text, progress_text, result_text
 from embedq.cli.job_filters import full_id
@@ -148,7 +148,7 @@ def _read(
 def _wait(host: Backend, record: JobRecord) -> bool:
     """Wait for a change of a job. Return False if the host has been lost."""
     try:
-        host.watch_job(record.seq, record.fingerprint(), WAIT_MAX_S)
+        host.watch_job(record.seq, record.fingerprint(), WATCH_MAX_S)
     except NO_RESPONSE:
         return False
     return True
