@@ -99,12 +99,7 @@ class Engine:
         self._time = self.clock.time
         self.load_chunk = limits.load_chunk
         self.deadlines = Deadlines()
-        self.job_waiters = JobWaiters()
-        self.job_watchers = JobWaiters()
-        self.result_waits: dict[Lease, set[int]] = {}
-        self.finishing_writes: dict[int, float] = {}
-        self.running_steps: dict[int, tuple[Lease, dict[str, int]]] = {}
-        self.write_turns: dict[str, tuple[str, float]] = {}
+        self._create_job_state()
         self.limit_key_waiters = JobWaiters()
         self.quotas = Quotas()
         self.metrics_registry = MetricsRegistry()
@@ -147,6 +142,14 @@ class Engine:
         self.writer.after_apply = partial(finish_commit, self)
         load_limits(self)
         on_fork(self)
+
+    def _create_job_state(self) -> None:
+        self.job_waiters = JobWaiters()
+        self.job_watchers = JobWaiters()
+        self.result_waits: dict[Lease, set[int]] = {}
+        self.finishing_writes: dict[int, float] = {}
+        self.running_steps: dict[int, tuple[Lease, dict[str, int]]] = {}
+        self.write_turns: dict[str, tuple[str, float]] = {}
 
     @property
     def path(self) -> str:

@@ -31,8 +31,12 @@ def finish_commit(engine: Core, ops: Sequence[Op]) -> None:
     tracker.changed.clear()
     if tracker.next_due is not None:
         engine.maintenance.wake_at(tracker.next_due)
-    if not tracker.resumed:
-        return
+    if tracker.resumed:
+        _index_resumed(engine)
+
+
+def _index_resumed(engine: Core) -> None:
+    tracker = engine.store.workflows
     resumed, tracker.resumed = tracker.resumed, []
     for job in resumed:
         queue = engine.queues.get(job.queue)
