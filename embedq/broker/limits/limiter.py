@@ -62,6 +62,8 @@ _log = logging.getLogger("embedq")
 #: Messages that one claim examines before it releases the writer lock.
 _SCAN_BATCH: Final = 256
 _FAIR_SCAN_BATCH: Final = 2048
+#: Messages whose headers are read together, although a claim needs fewer.
+_READ_AHEAD: Final = 32
 #: Waiting messages that `computed_keys` examines.
 _KEY_SEARCH: Final = 10_000
 #: Seconds of real time after which messages share one key if no worker has computed their keys.
@@ -597,7 +599,7 @@ class Limiter:
             if self._scanned >= _SCAN_BATCH + limit:
                 self.should_retry = True
                 return None
-            if not self._scan(limit, now):
+            if not self._scan(limit, now, _READ_AHEAD):
                 return best if self.needs_refill is None else None
 
     def _first_in_backlogs(self) -> tuple[int, Scope, str] | None:
