@@ -92,7 +92,7 @@ class Quota(DeclaredQuota):
         """Start no calls for a time, such as after a 429 response. Running calls continue.
 
         Args:
-            duration: How long to wait. It never shortens an earlier hold, but 0 ends all holds.
+            duration: How long to wait. It never shortens an earlier hold, but 0 ends it.
             key: Delay only the calls with this key.
         """
         seconds = parse_duration(duration, "duration")

@@ -227,7 +227,7 @@ class JobHandle(Serializable, Generic[R]):
 
         Args:
             timeout: How long to wait for the job to finish, from this call. None waits
-                indefinitely; 0 yields only the current status.
+                indefinitely. With 0, the error follows the first status of an unfinished job.
 
         Raises:
             TimeoutError: The job has not finished. It is not cancelled.

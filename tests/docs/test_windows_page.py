@@ -1,4 +1,4 @@
-"""The recipes for async psycopg in docs/windows.md get past psycopg's check of the event loop."""
+"""The recipes for async psycopg on Windows get past psycopg's check of the event loop."""
 
 import asyncio
 import socket
@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.markdown import ROOT, blocks
 
-PAGE = (ROOT / "docs" / "windows.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "postgresql.md").read_text(encoding="utf-8")
 OWN_LOOP, SHARED_LOOP = (each.text for each in blocks(PAGE) if each.info == "python no-run")
 
 

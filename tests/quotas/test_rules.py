@@ -150,6 +150,18 @@ def test_worker_computes_the_cost_of_a_named_call(app):
     }
 
 
+def test_call_whose_cost_exceeds_a_lowered_rate_fails_until_it_is_redriven(app):
+    vendor = app.broker.quota("vendor", rate="10/m")
+    handle = app.job("job", quota=vendor, cost=by_cost).enqueue(cost=8)
+    vendor.set(rate="5/m")
+    app.sandbox.run_until_idle()
+    assert (handle.status().error.type, app.starts) == ("LimitExceeded", [])
+    vendor.reset()
+    handle.redrive()
+    app.sandbox.run_until_idle()
+    assert app.times("job") == [0]
+
+
 def test_cost_of_a_consumer_is_a_function_of_the_body(app):
     texts = app.broker.queue("texts", str)
 

@@ -117,7 +117,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
             It is then None unless the result could not be stored. The traceback of a failed child
             is in `traceback`, not in `message`.
-        reason: Why a failed job was dead-lettered.
+        reason: Why a failed job was dead-lettered, such as "rejected: not a PDF".
         duration_s: How long the last attempt of a finished job ran. A workflow instead lasts from
             the first run that stores a step or wait, including its waits and retries; a redrive or
             `continue_as` starts it again. None if a job that is not a workflow was cancelled while
@@ -129,6 +129,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         waiting_for: The last of `waits`, or None.
         parent_id: The id of the job that gathers this one, or None.
         children: The `total`, `succeeded` and `failed` children of all its gathers, or None.
+            `failed` includes those that were cancelled.
         signals: The `name`, `sent_at` and JSON `value` of the latest 20 signals, oldest first.
             Lists omit them.
         waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
