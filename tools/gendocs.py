@@ -363,7 +363,8 @@ def render_api() -> str:
         'A `Duration` is a number of seconds, a `timedelta`, or text such as `"30s"` or '
         '`"1h 30m"`. `T` is the type of a body or value, and `P` and `R` are the parameters and '
         "the result of a function. "
-        "See also [errors](errors.md), [limits](limits.md) and the [engine API](../internals/engine.md).",
+        "See also [errors](errors.md), [limits](limits.md) and the "
+        "[engine API](../internals/engine.md).",
         *(part for name in API for part in _api_entry(name)),
     )
 

@@ -257,7 +257,7 @@ class StoreView(StoreQueries):
         may_run = record.state == "running" or record.was_cancelled_while_running
         may_wait = record.state in {"queued", "retrying"} and self.read(uses_quota, record.queue)
         if may_run or may_wait:
-            return self._corrected(record, lambda host: host.admin.job_get(seq))
+            return self._ask(lambda host: host.admin.job_get(seq), lambda: record)
         return record
 
     def job_states(self, seqs: Sequence[int]) -> list[tuple[int, str]]:

@@ -3,7 +3,7 @@
 import pytest
 
 import embedq.web
-from embedq import Broker, InvalidOption, RetryPolicy
+from embedq import Broker, RetryPolicy
 from embedq.testing import Sandbox
 from tests.cli.conftest import Command
 from tests.processes import TIMEOUT_S
@@ -43,8 +43,9 @@ def test_filter_finds_the_whole_key_in_every_state(sandbox_storage, path, is_com
         assert states("acme") == ["queued", "succeeded"]
         assert broker.jobs.counts(limit_key="acme")["succeeded"] == 1
         assert len(broker.jobs.search("invert", limit_key="acme2", timeout=None).jobs) == 1
-        with pytest.raises(InvalidOption):
-            broker.jobs.list(limit_key=1)
+        job.enqueue("7", 1)
+        box.run_until_idle()
+        assert states(7) == ["succeeded"]  # like the result of a `limit_key` function
 
 
 @pytest.mark.slow

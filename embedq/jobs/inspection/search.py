@@ -81,7 +81,7 @@ def make_filter(
     search: str | None = None,
     errors: object = False,
     parent: str | None = None,
-    limit_key: str | None = None,
+    limit_key: object = None,
 ) -> JobFilter:
     """Check the filters of `Jobs.list` and convert them. Raises InvalidOption or JobNotFound."""
     check_state(state)
@@ -97,7 +97,7 @@ def make_filter(
         )
     name = None if name is None else checked_text(name, "name")
     queue = None if queue is None else checked_text(queue, "queue")
-    limit_key = None if limit_key is None else checked_text(limit_key, "limit_key")
+    limit_key = None if limit_key is None else checked_text(str(limit_key), "limit_key")
     words, seq = _words(search), None
     if len(words) == 1:
         with suppress(JobNotFound):
