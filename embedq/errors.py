@@ -289,6 +289,13 @@ class StreamNotFound(JobError):
     hint = "check the name, or start the application that declares the stream"
 
 
+class QuotaNotFound(JobError):
+    """A command or the dashboard was given the name of a quota that is not listed."""
+
+    code = "quota_not_found"
+    hint = "check the name with `embedq quotas`, or start the application that uses the quota"
+
+
 class OutboxError(EmbedqError):
     """The application's database, which contains the outbox, cannot be used."""
 

@@ -33,9 +33,10 @@ def application(url, host, monkeypatch):
     # The broker must stop first: if it becomes the host again, it creates files in `folder`.
     with tempfile.TemporaryDirectory(dir="/tmp") as folder, ExitStack() as stack:
         broker = embedq.Broker(url)
+        vendor = broker.quota("vendor", rate="1000/h")
 
         @broker.schedule(every="300d", name="nightly", args=["all"])
-        @broker.job(name="mail", queue="jobs", retry=embedq.RetryPolicy(max_attempts=1))
+        @broker.job(name="mail", queue="jobs", retry=embedq.RetryPolicy(1), quota=vendor)
         def mail(address: str) -> str:
             embedq.step("render", lambda: address)
             if address == "nobody":
@@ -52,6 +53,7 @@ def application(url, host, monkeypatch):
         for _ in dead:
             orders.get(timeout=60).reject("card declined")
         broker.backend.admin.stream_declare("totals")
+        vendor.set(key="acme", concurrency=10)
         ids = SimpleNamespace(
             done=done.id,
             failed=failed.id,

@@ -135,6 +135,10 @@ class Redactor:
         """Redact a text that was stored unchanged, such as a progress message or a key."""
         return UNAVAILABLE if self.hides_all and text else self(text)
 
+    def limit_key(self, key: str) -> str:
+        """Redact a limit key without its call. Any key can be the value of a secret argument."""
+        return HIDDEN if key and self._names else self.text(key)
+
     def error(self, error: ErrorInfo) -> ErrorInfo:
         """Redact the message and traceback of an error."""
         return ErrorInfo(error.type, self(error.message), self(error.traceback))

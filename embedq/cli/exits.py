@@ -33,7 +33,7 @@ class Exit(IntEnum):
 MEANINGS: Final[dict[Exit, str]] = {
     Exit.OK: "success",
     Exit.NOT_FOUND: (
-        "no message is ready, or the queue, group, message, job or schedule was not found"
+        "no message is ready, or the queue, group, message, job, schedule or quota was not found"
     ),
     Exit.USAGE: "invalid option, name, body or path",
     Exit.IN_USE: "the database is held by a process that does not accept connections",
@@ -59,6 +59,7 @@ ROWS: Final[tuple[tuple[type[errors.EmbedqError], Exit], ...]] = (
     (errors.JobNotFound, Exit.NOT_FOUND),
     (errors.ScheduleNotFound, Exit.NOT_FOUND),
     (errors.StreamNotFound, Exit.NOT_FOUND),
+    (errors.QuotaNotFound, Exit.NOT_FOUND),
     (errors.UsageError, Exit.USAGE),
     (errors.ListenFailed, Exit.STORE),
     (errors.NetworkError, Exit.USAGE),

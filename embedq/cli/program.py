@@ -262,6 +262,18 @@ schedules = LazyGroup(
     help="List, set, run, backfill, pause and remove job schedules.",
 )
 
+quotas = ListGroup(
+    {
+        "list": _command("quotas.list_quotas", "List the quotas. This is the default."),
+        "show": _command("quotas.show", "Show a quota and its busiest keys."),
+        "set": _command("quotas.set_quota", "Override the limits of a quota or a key."),
+        "reset": _command("quotas.reset", "Restore the declared limits."),
+        "hold": _command("quotas.hold", "Start no calls for a time."),
+    },
+    name="quotas",
+    help="List, set, reset and hold shared rate and concurrency limits.",
+)
+
 streams = ListGroup(
     {
         "list": _command("streams.list_streams", "List the streams. This is the default."),
@@ -323,6 +335,7 @@ SECTIONS: Final = {
         "dev": _command("dev", "Run an application and reload it when its code changes."),
         "jobs": _group(jobs),
         "schedules": _group(schedules),
+        "quotas": _group(quotas),
         "streams": _group(streams),
         "workers": _command("workers", "List the worker processes and their running jobs."),
         "web": _command("web", "Serve the web dashboard."),
