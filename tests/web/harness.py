@@ -139,6 +139,8 @@ def fill_every_field(broker, name, value):
         job.enqueue(value, fail=True).result(60)
     job.using(delay="1d").enqueue(value)
     broker.jobs.schedules()
+    broker.quota(name).set(rate="1/h")
+    broker.quota(name).set(key="".join(filter(str.isprintable, value)), concurrency=1)
     store_failed_stream(broker, name, value)
 
 

@@ -16,7 +16,7 @@ from embedq.web.application import ACTIONS
 from embedq.web.skipped import skipped_sentences
 from tests.web.harness import TOKEN, Client, dead_letter, text_of
 
-#: The confirmed actions that name one message, job or schedule.
+#: The confirmed actions that name one message, job, schedule or quota.
 SINGLE = {
     "/message/cancel",
     "/dead/edit",
@@ -24,6 +24,9 @@ SINGLE = {
     "/job/cleanup",
     "/job/signal",
     "/schedule/run",
+    "/quota/set",
+    "/quota/reset",
+    "/quota/hold",
 }
 BULK = [action for action, (confirm, _) in ACTIONS.items() if confirm and action not in SINGLE]
 

@@ -91,6 +91,7 @@ def visit_pages(client, ids):
     assert "unknown recipient" in client.page("/search", q=ids.failed)
     assert "nightly" in client.page("/schedules")
     assert "totals" in client.page("/streams")
+    assert "acme" in client.page("/quotas")
     client.page("/workers")
     return links(group, "/dead/letter")
 
@@ -121,6 +122,9 @@ def perform_actions(client, ids, letters):
     confirm("/jobs/cancel", all=1, name="unknown")
     assert client.post("/job/run", id=ids.delayed[1]).status_code == 200
     confirm("/schedule/run", name="nightly")
+    confirm("/quota/set", {"rate": "5/s"}, name="vendor")
+    confirm("/quota/hold", {"duration": "1h"}, name="vendor", key="acme")
+    confirm("/quota/reset", name="vendor")
 
 
 @pytest.mark.parametrize(
@@ -135,6 +139,7 @@ def test_every_route(postgres, monkeypatch, host, dashboard):
         for metrics in (client.page("/metrics"), scrape(Broker(url))):
             assert f"embedq_up {int(host != 'none')}.0" in metrics
             assert 'embedq_dead_letters{queue="orders"} 3.0' in metrics
+            assert 'embedq_quota_rate_limit{quota="vendor"} 1000.0' in metrics
             assert "embedq_disk" not in metrics
         assert open_reader(url).read(browse.epoch) == 1, "an observer has become the host"
         perform_actions(client, ids, letters)
