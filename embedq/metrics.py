@@ -18,6 +18,8 @@ from embedq.access.location import locate
 from embedq.access.observer import NO_RESPONSE, TIMEOUT_S, Observer
 from embedq.access.records import JobTotals
 from embedq.access.view import HostView, detached_view
+from embedq.broker.limits.options import parse_rate
+from embedq.broker.limits.quota_status import QuotaQuery, QuotaStatus
 from embedq.broker.monitoring.consumer_metrics import BUCKETS, ConsumerMetrics, Histogram
 from embedq.broker.monitoring.streams import StreamState
 from embedq.errors import EmbedqError, MissingExtra, WrongVersion, invalid_value
@@ -82,6 +84,15 @@ _STREAM_GAUGES: Final = (
     ("embedq_stream_rows_per_second", "rows_per_second", "Input rate in the last minute."),
     ("embedq_stream_lag_seconds", "lag_s", "Age of the oldest unread message."),
 )
+_QUOTA_HELP: Final = {
+    "embedq_quota_used": "Cost that counts against the rate now.",
+    "embedq_quota_rate_limit": "Cost that the rate admits in one period.",
+    "embedq_quota_rate_period_seconds": "Period of the rate.",
+    "embedq_quota_running_calls": "Running calls.",
+    "embedq_quota_concurrency_limit": "Calls that can run at once.",
+    "embedq_quota_waiting_calls": "Calls that the quota is delaying.",
+    "embedq_quota_held": "1 if the whole quota is on hold.",
+}
 #: The events that are exported as values of the `outcome` label.
 _OUTCOMES: Final = (
     "acked",
@@ -97,6 +108,7 @@ _FAMILIES: Final = {
     **{name: "gauge" for name, _, _ in (*_QUEUE_GAUGES, *_GROUP_GAUGES)},
     **{name: "gauge" for name, _, _ in (*_CONSUMER_GAUGES, *_STREAM_GAUGES)},
     **{f"embedq_listener_{name}": "counter" for name in _LISTENER_HELP},
+    **dict.fromkeys(_QUOTA_HELP, "gauge"),
     "embedq_disk_free_bytes": "gauge",
     "embedq_disk_used_bytes": "gauge",
     "embedq_host_starts": "counter",
@@ -285,6 +297,7 @@ class _Scrape(NamedTuple):
         with suppress(EmbedqError):
             yield from _outboxes(backend, path)
             yield from _streams(backend, path)
+            yield from _quotas(backend, path)
         if backend is not None:
             yield from _counters(stats)
             with suppress(EmbedqError):  # The host can exit during the scrape.
@@ -357,6 +370,33 @@ def _streams(backend: Backend | None, path: str) -> Iterator[Metric]:
                 number = value.timestamp() if isinstance(value, datetime) else value
                 family.add_metric([each.name], number)
         yield family
+
+
+def _quotas(backend: Backend | None, path: str) -> list[Metric]:
+    view = detached_view(path).without_host() if backend is None else HostView(backend)
+    families: dict[str, GaugeMetricFamily] = {}
+    for quota in view.quota_list(QuotaQuery()):
+        for name, value in _quota_values(quota).items():
+            empty = GaugeMetricFamily(name, _QUOTA_HELP[name], labels=["quota"])
+            families.setdefault(name, empty).add_metric([quota.name], value)
+    return list(families.values())
+
+
+def _quota_values(quota: QuotaStatus) -> dict[str, float]:
+    """Return the values by metric name. A limit that is not set has no series."""
+    values: dict[str, float] = {
+        "embedq_quota_running_calls": quota.running,
+        "embedq_quota_waiting_calls": quota.waiting,
+        "embedq_quota_held": int(quota.held_until is not None),
+    }
+    if quota.rate is not None:
+        rate = parse_rate(quota.rate)
+        values["embedq_quota_used"] = quota.used
+        values["embedq_quota_rate_limit"] = rate.count
+        values["embedq_quota_rate_period_seconds"] = rate.period_ms / 1000
+    if quota.concurrency is not None:
+        values["embedq_quota_concurrency_limit"] = quota.concurrency
+    return values
 
 
 def _disk(path: Path) -> Iterator[Metric]:
