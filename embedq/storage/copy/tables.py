@@ -33,6 +33,7 @@ _USED_IF: Final = {
     "outbox_report": "FALSE",
     "queue": "paused<>0",
     "queue_history": "put>0",
+    "quota": "overrides<>'{}'",
     "schedule": "dynamic OR removed OR paused<>0 OR last_seq IS NOT NULL",
 }
 
