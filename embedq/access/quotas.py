@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from embedq.broker.limits.quota_status import QuotaQuery, QuotaStatus
-from embedq.errors import QuotaNotFound, invalid_value, short_repr
+from embedq.errors import QuotaNotFound, short_repr
 
 if TYPE_CHECKING:
     from embedq.access.view import View
@@ -29,10 +29,6 @@ def require_quota(view: View, name: str) -> None:
 def find_quota(view: View, name: str, key: str | None = None, keys: int = 0) -> QuotaStatus:
     """Return a listed quota with one key, or with its `keys` busiest. Raises QuotaNotFound."""
     require_quota(view, name)
-    try:
-        (key or "").encode()
-    except UnicodeEncodeError:  # an argument can contain undecodable bytes
-        raise invalid_value("key", key, "valid UTF-8") from None
     (status,) = view.quota_list(QuotaQuery(name, key, keys))
     return status
 

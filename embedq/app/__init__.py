@@ -2,7 +2,7 @@
 
 Modules by subject:
 
-- Public classes: `broker`, `queue`, `group`, `streams`, `worker_info`.
+- Public classes: `broker`, `queue`, `group`, `quota`, `streams`, `worker_info`.
 - Settings and options: `settings`, `options`, `spark_options`.
 - Opening a database: `backend`, `runtime`, `roles`, `host`, `client`.
 - Failover: `failover`, `host_preference`.

@@ -85,7 +85,7 @@ def test_invalid_values_change_nothing(embedq):
         "reset vendor speed": "'speed'",
         "hold vendor soon": "'soon'",
         "hold vendor 400d": "366 days",
-        "hold vendor 1s --key \udcff": "key",
+        "hold vendor 1s --key \udcff": "UTF-8",
         "show vendor --key \udcff": "UTF-8",
     }.items():
         result = embedq("quotas", *line.split())

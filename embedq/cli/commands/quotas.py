@@ -17,7 +17,7 @@ from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, fields, number, table, timestamp
 from embedq.cli.options import GlobalOptions, parse_seconds, redaction_options, with_global_options
 from embedq.clock import to_ms
-from embedq.errors import InvalidOption
+from embedq.errors import InvalidOption, invalid_value
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -29,7 +29,18 @@ _USAGE_COLUMNS: Final = ("USED", "RATE", "RUNNING", "CONCURRENCY", "WAITING", "H
 _NUMBERS: Final = "USED RATE RUNNING CONCURRENCY WAITING"
 _VALUE_NAMES: Final = ("rate", "concurrency", "rate-per-key", "concurrency-per-key")
 
-_key_option = click.option("--key", metavar="KEY", help="One limit key instead of all.")
+
+def _checked_key(_context: click.Context, _option: click.Parameter, key: str | None) -> str | None:
+    try:
+        (key or "").encode()
+    except UnicodeEncodeError:  # an argument can contain undecodable bytes
+        raise invalid_value("--key", key, "valid UTF-8") from None
+    return key
+
+
+_key_option = click.option(
+    "--key", metavar="KEY", callback=_checked_key, help="One limit key instead of the whole quota."
+)
 
 
 @click.command("list")
