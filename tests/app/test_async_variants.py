@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from embedq import Broker, Delivery, Queue
+from embedq import Broker, Delivery, Queue, Quota
 from embedq.app.group import Group
 from embedq.broker.dead_letters import DeadLetters
 
-CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery]
+CLASSES: list[type] = [Broker, Queue, Group, DeadLetters, Delivery, Quota]
 
 #: Methods without an async variant, and the reason.
 REASONS = {
@@ -20,7 +20,7 @@ REASONS = {
         Broker.override Broker.on Queue.consumer Queue.watch_folder
         Broker.on_worker_start Broker.on_worker_stop Broker.around_handler
         Broker.job Broker.schedule Broker.outbox Broker.on_failure Broker.propagate
-        Broker.stream
+        Broker.stream Broker.quota Quota.declare
         """.split(),
         "a declaration, normally made at import time",
     ),
@@ -29,6 +29,7 @@ REASONS = {
     "Broker.forked_in_child": "a fork hook",
     "Broker.wait_until_served": "used by synchronous startup code",
     "Broker.close_at_exit": "runs at interpreter exit, without an event loop",
+    "Quota.check_cost": "internal; a part of `enqueue`",
     "Queue.spark_options": "the Spark API is blocking anyway",
 }
 

@@ -14,6 +14,7 @@ import pytest
 
 from embedq import Broker, Reject, RetryPolicy, current_job
 from embedq.app.options import PutOptions, QueueOptions
+from embedq.app.quota import QuotaOptions
 from embedq.errors import DeliveryError, JobError, QueueError, UsageError
 from embedq.limits import MIB, Limits
 from tests.processes import TIMEOUT_S
@@ -116,6 +117,12 @@ class Sample:
     def declare(self, name: Any = None, **options: Any) -> None:
         self.broker.queue(name or next(self._names), **options).stats()
 
+    def quota(self, name: Any = None, **values: Any) -> Any:
+        return self.broker.quota(name or next(self._names), **values)
+
+    def declare_quota(self, name: Any = None, **values: Any) -> None:
+        self.quota(name, **values).reset()
+
     def declare_policy(self, **options: Any) -> None:
         self.declare(retry=RetryPolicy(**options))
 
@@ -206,12 +213,19 @@ CALLS: dict[str, Prepare] = {
         s.jobs.backfill_schedule,
         {"name": s.schedule(), "start": 0, "end": 1},
     ),
+    "Broker.quota": lambda s: (s.declare_quota, {}),
+    "Quota.set": lambda s: (s.quota().set, {"rate": "1/s"}),
+    "Quota.reset": lambda s: (lambda names="rate", key=None: s.quota().reset(names, key=key), {}),
+    "Quota.hold": lambda s: (s.quota().hold, {"duration": 1}),
+    "Quota.status": lambda s: (s.quota().status, {}),
     "Streams.status": lambda s: (s.broker.streams.status, {}),
     "Streams.pause": lambda s: (s.broker.streams.pause, {}),
 }
 #: The names that a call accepts as `**options`.
 OPTIONS = {
     "Broker.queue": QUEUE,
+    "Broker.quota": list(get_type_hints(QuotaOptions)),
+    "Quota.set": list(get_type_hints(QuotaOptions)),
     "RetryPolicy": list(inspect.signature(RetryPolicy).parameters),
     "Queue.put": PUT,
     "Queue.put_many": PUT,

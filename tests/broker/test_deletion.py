@@ -204,6 +204,7 @@ def test_no_table_keeps_a_row_of_the_queue(engine, clock):
         "outbox_report",
         "job_cancellation",
         "job_signature",
+        "quota",
         "redaction",
         "session",
         "sqlite_sequence",

@@ -10,14 +10,16 @@ from hypothesis.stateful import rule
 from embedq.lifecycle import Reason
 from embedq.message import Draft
 from embedq.storage import ops
+from embedq.storage.ops.limits import EndHold, SaveQuota
 from embedq.storage.read.jobs import JobProgress, ScheduleDefinition, ScheduleRecord
-from embedq.storage.read.limits import Usage
+from embedq.storage.read.limits import QUOTA_GROUP, Usage
 from tests.conformance.machine import GONE, StoresAgree, pick, pick_some, picks, some_picks
 from tests.conformance.scenario import EVERYTHING, row
 from tests.conformance.store_pair import Side
 
 unique_keys = st.lists(st.sampled_from([None, "u", "u", "v"]), min_size=1, max_size=3)
 names = st.sampled_from(["a", "b"])
+quota_values = st.sampled_from([None, '{"rate":"1/s"}', '{"concurrency":null}'])
 
 
 class JobStoresAgree(StoresAgree):
@@ -119,6 +121,16 @@ class JobStoresAgree(StoresAgree):
         usage = [Usage(window, 2, self.now // 200 * 200 + 200 * (period % 3))] * (1 + period % 2)
         self.submit(lambda side: ops.SaveLimits(side.groups[number], limits), seqs=[])
         self.submit(lambda side: ops.RecordUsage(side.groups[number], usage), seqs=[])
+
+    @rule(name=names, key=names, declared=quota_values, overrides=quota_values)
+    def save_quota(self, name: str, key: str, declared: str | None, overrides: str | None) -> None:
+        self.submit(lambda _: SaveQuota(name, key, declared, overrides), seqs=[])
+
+    @rule(held=names, ended=names, period=picks)
+    def hold_quota(self, held: str, ended: str, period: int) -> None:
+        usage = [Usage(held, 1, self.now + 200 * (period % 3))]
+        self.submit(lambda _: ops.RecordUsage(QUOTA_GROUP, usage), seqs=[])
+        self.submit(lambda _: EndHold(ended), seqs=[])
 
     @rule(group=picks, chosen=some_picks)
     def expire(self, group: int, chosen: list[int]) -> None:

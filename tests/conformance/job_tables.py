@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, fields
 
 from embedq.storage.database import Connection
 from embedq.storage.dialect import either
+from embedq.storage.read.limits import QUOTA_GROUP
 
 _DONE = either(
     "json_extract(CAST(report AS TEXT),'$.done')",
@@ -21,6 +22,7 @@ _QUERIES = {
     "schedules": ("SELECT name,last_tick,last_seq,paused FROM schedule", 1),
     "limits": ("SELECT id,limits FROM consumer_group WHERE limits IS NOT NULL", 1),
     "usage": ('SELECT grp,expires,"window",deliveries FROM rate_usage', 3),
+    "quotas": ("SELECT name,key,declared,overrides FROM quota", 2),
 }
 Table = dict[tuple, tuple]
 
@@ -37,6 +39,7 @@ class JobTables:
     schedules: Table = field(default_factory=dict)
     limits: Table = field(default_factory=dict)
     usage: Table = field(default_factory=dict)
+    quotas: Table = field(default_factory=dict)
 
     @classmethod
     def read(cls, db: Connection) -> JobTables:
@@ -58,8 +61,9 @@ class JobTables:
     def with_group_numbers(self, groups: list[int]) -> JobTables:
         """Return a copy in which each group id is replaced with its index in `groups`."""
         copy = self.copy()
+        numbers = {QUOTA_GROUP: "quotas"} | {group: groups.index(group) for group in groups}
         copy.limits, copy.usage = (
-            {(groups.index(key[0]), *key[1:]): row for key, row in table.items()}
+            {(numbers[key[0]], *key[1:]): row for key, row in table.items()}
             for table in (self.limits, self.usage)
         )
         return copy

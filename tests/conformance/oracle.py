@@ -29,7 +29,9 @@ from embedq.storage import ops, staged, tail
 from embedq.storage.backup import BackupReport, Lock
 from embedq.storage.ops import Op, PutPlain, RemoveSessions, SaveState, SetExpiry, ToTail
 from embedq.storage.ops.jobs import RECORD_TTL_MS
+from embedq.storage.ops.limits import EndHold, SaveQuota
 from embedq.storage.read import expiry
+from embedq.storage.read.limits import QUOTA_GROUP
 from embedq.storage.rows import (
     NO_GROUP,
     REDRIVEN_FROM,
@@ -946,6 +948,20 @@ def _(op: ops.RecordUsage, state: State) -> None:
     for window, deliveries, expires in op.usage:
         (before,) = state.jobs.usage.get((op.group, expires, window), (0,))
         state.jobs.usage[op.group, expires, window] = (before + deliveries,)
+
+
+@apply.register
+def _(op: SaveQuota, state: State) -> None:
+    state.jobs.quotas.pop((op.name, op.key), None)
+    if op.declared is not None or op.overrides is not None:
+        state.jobs.quotas[op.name, op.key] = (op.declared, op.overrides or "{}")
+
+
+@apply.register
+def _(op: EndHold, state: State) -> None:
+    for group, expires, window in list(state.jobs.usage):
+        if (group, window) == (QUOTA_GROUP, op.window):
+            del state.jobs.usage[group, expires, window]
 
 
 class OracleStore:

@@ -5,6 +5,7 @@ Each is a generator that stores the rows before its `yield`, and handles them af
 
 import embedq
 from embedq.broker.dispositions import ACK
+from embedq.storage.read.limits import QUOTA_GROUP
 from tests.growth import data
 from tests.growth.scenarios import JOBS
 
@@ -84,6 +85,9 @@ def result_expiry(d, count):
     now = d.engine.now_ms()
     group = d.engine.group(d.engine.queue("results")).id
     data.insert(d.engine, "rate_usage", seqs, grp=group, expires=now, deliveries=1, **data.WINDOW)
+    data.insert(
+        d.engine, "rate_usage", seqs, grp=QUOTA_GROUP, expires=now, deliveries=1, **data.WINDOW
+    )
     data.insert(d.engine, "sink", seqs, name="'sink-'||n", expires=now, **data.SINK)
     yield
     drain(d, "msg", "job", "job_step", "dedup", "rate_usage", "sink")

@@ -36,6 +36,7 @@ from embedq.storage.ops.prefetch import SetStarted, Withhold
 from embedq.storage.ops.recovery import MarkVerified
 from embedq.storage.ops.timeline import SaveInterruptedSteps
 from embedq.storage.read import exported_journals
+from embedq.storage.read.limits import QUOTA_GROUP
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.sqlite import boot_checksum
 from embedq.storage.staged import Part
@@ -69,7 +70,13 @@ def declare(broker):  # noqa: C901
     def echo(value: int = 0) -> int:
         return value
 
-    @job(rate="100/min", rate_per_key="10/min", limit_key=str, queue="limited")
+    @job(
+        rate="100/min",
+        rate_per_key="10/min",
+        limit_key=str,
+        queue="limited",
+        quota=broker.quota("vendor", rate="100/min", rate_per_key="10/min"),
+    )
     def limited(value: int) -> None: ...
 
     @job
@@ -148,6 +155,10 @@ def add_unrelated_data(deployment, count):
     group = engine.group(engine.queue("finished")).id
     data.insert(
         engine, "rate_usage", finished, grp=group, expires=far, deliveries=1, **data.WINDOW
+    )
+    data.insert(engine, "quota", finished, name="'other'", key="'\"'||n||'\"'", overrides="'{}'")
+    data.insert(
+        engine, "rate_usage", finished, grp=QUOTA_GROUP, expires=far, deliveries=1, **data.WINDOW
     )
     data.insert(engine, "session", finished, id="n+1000000", name="'worker'", epoch=1, opened=0)
     delayed = data.put(engine, JOBS, count, available_at_ms=far)
@@ -430,6 +441,21 @@ def client_requests(d):
         ops.RemoveSessions([opened.id]),
     ):
         engine.writer.run(ExclusiveOpsTask([op]))
+
+
+@scenario
+def quotas(d):
+    vendor = d.broker.quota("vendor")
+    vendor.hold("1h", key="1")
+    yield
+    vendor.set(rate="50/s")
+    vendor.set(key="1", concurrency=2)
+    vendor.hold("1s")
+    handle = d.app.limited.enqueue(1)
+    vendor.hold(0, key="1")
+    d.run("2s")
+    handle.result(0)
+    vendor.reset(key="1")
 
 
 @scenario

@@ -64,7 +64,8 @@ class Shop:
         self.refund.on_failure(self.report_failure)
         self.order = broker.job(self.order, **options)
         self.purged = broker.job(self.purged, job_logs="INFO")
-        self.refresh = broker.job(self.refresh, **options)
+        self.vendor = broker.quota("vendor", rate="100/min", rate_per_key="5/min")
+        self.refresh = broker.job(self.refresh, quota=self.vendor, limit_key=str, **options)
         self.mail = broker.job(
             self.mail, rate="100/min", rate_per_key="5/min", concurrency_per_key=1, limit_key=str
         )
@@ -132,6 +133,7 @@ class Shop:
             broker.get_job(paid).signal("paid")
             broker.get_job(cancelled).cancel(cleanup=True)
             broker.jobs.remove_schedule(schedule)
+            self.vendor.reset(key=schedule)
         self.jobs.dead.purge(all=True)
         self.unread.dead.purge(all=True)
         broker.queue(self.purged.queue).purge()
@@ -149,6 +151,8 @@ class Shop:
             debounced.enqueue(key())
         schedule = key()
         broker.jobs.set_schedule(schedule, self.digest, every="8d")
+        self.vendor.set(key=schedule, concurrency=2)
+        self.vendor.hold("1h", key=key())
         for _ in range(2):  # the runs overlap
             broker.jobs.run_schedule(schedule)
         self.records.waiting = [

@@ -44,7 +44,7 @@ READS = {
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
     "batch_origin", "job_default_queues", "listener_totals", "put_blockers", "rate_delays",
-    "stream_list", "job_batch_results",
+    "stream_list", "job_batch_results", "quota_list",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -177,6 +177,18 @@ RECORDED = {
     "job_run_now": (lambda r: [[r.delayed_job()]], fail_for_an_hour),
     "job_signal": (lambda r: [r.put(queue="jobs"), "go", b"1"], continue_job),
     "pause": (lambda _: ["orders", True], lambda r, _: r.admin.pause("orders", paused=False)),
+    "quota_hold": (
+        lambda _: ["vendor", None, 3600.0],
+        lambda r, _: r.admin.quota_hold("vendor", None, 0),
+    ),
+    "quota_reset": (
+        lambda _: ["vendor", "acme", []],
+        lambda r, _: r.admin.quota_set("vendor", "acme", {"concurrency": 2}),
+    ),
+    "quota_set": (
+        lambda _: ["vendor", None, {"rate": "5/s"}],
+        lambda r, _: r.admin.quota_set("vendor", None, {"rate": "6/s"}),
+    ),
     "redaction_add": (lambda _: [[RULE]], lambda r, _: r.admin.redaction_clear()),
     "redaction_clear": (lambda _: [], lambda r, _: r.admin.redaction_add([RULE])),
     "remove_group": (lambda _: ORDERS, lambda r, _: r.admin.group(*ORDERS)),
@@ -225,6 +237,7 @@ DECLARATIONS = {
     "job_save_default_queues": lambda _: [{"work": "jobs"}],
     "job_save_signatures": lambda _: [{"work": ["a"]}],
     "outbox_report": lambda _: [OutboxStatus("app", 1)],
+    "quota_declare": lambda _: ["vendor", {"rate": "5/s"}],
     "schedule_declare": lambda _: ["s", definition(), 1, None],
     "schedule_redeclare": lambda _: ["s", definition(), 1, None],
     "schedule_renew": lambda r: [declared(r), definition(), 1],
@@ -334,6 +347,7 @@ def test_resent_signal_with_a_key_does_not_undo_a_later_change(resender):
         "job_run_now",
         "job_signal",
         "job_enqueue_batch",
+        "quota_set",
         "schedule_backfill",
         "set_expiry",
         "stage_abort",

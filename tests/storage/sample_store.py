@@ -138,6 +138,11 @@ def fill(connection, rng, messages):
         "INSERT INTO session(id,name,epoch,opened,token,requests) "
         "VALUES (1,'worker-1',3,5,x'01',x'90')"
     )
+    connection.executemany(
+        "INSERT INTO quota VALUES ('vendor',?,?,?)",
+        [("null", '{"rate":"5/s"}', "{}"), ('"acme"', None, '{"concurrency":10}')],
+    )
+    connection.execute("INSERT INTO rate_usage VALUES (0,?,?,30)", (9**9, '["vendor",null]'))
     ever = {}
     for seq in range(1, messages + 1):
         ever[seq] = put(connection, rng, seq)
