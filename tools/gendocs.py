@@ -41,6 +41,8 @@ API: Final = """
     embedq.jobs.named:NamedJob embedq.jobs.logs.records:JobLogRecord embedq:JobLogFilter
     embedq.jobs.status:ScheduleStatus embedq:step embedq:current_job
     embedq:gather embedq:wait_for embedq:sleep embedq:first embedq:continue_as
+    embedq:Quota embedq.broker.limits.quota_status:QuotaStatus
+    embedq.broker.limits.quota_status:QuotaKeyStatus
     embedq.app.streams:Streams embedq.broker.monitoring.streams:StreamStatus
     embedq.jobs.context:JobContext embedq:Outbox embedq:OutboxStatus
     embedq.testing:Sandbox embedq.web:app embedq.web:wsgi_app
@@ -54,6 +56,7 @@ _INTERNAL: Final = """
     Jobs.child_drafts Jobs.declared Jobs.put Job.result_codec
     Job.overridden_options JobContext.is_suspending JobContext.waits JobContext.scheduler
     JobContext.is_main_task Broker.loop Streams.add Streams.wait_until_idle
+    Quota.declare Quota.check_cost
 """.split()
 
 
