@@ -7,7 +7,8 @@ Modules by subject:
 - Declaring a consumer: `option_types`, `options`, `signature`, `spec`, `registry`, `groups`.
 - Start and stop: `manager`, `shutdown`, `services`, `supervision`.
 - Pools: `thread_pool`, `task_pool`, `process_pool`.
-- Claiming messages: `claims`, `shared_claims`, `prefetch`, `permit_window`, `linger`.
+- Claiming messages: `claims`, `shared_claims`, `prefetch`, `permit_window`, `linger`,
+  `limit_keys`.
 - Calling a handler: `runner`, `invocation`, `batches`, `outcomes`, `timeout_monitor`,
   `timed_out_calls`, `debugger`, `cancellation_watch`, `exit_refusals`.
 - Supervising worker processes: `worker_handle`, `worker_status`, `open_files`.
