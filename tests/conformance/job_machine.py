@@ -7,6 +7,7 @@ from zlib import crc32
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
+from embedq.broker.limits.quotas import hold_name
 from embedq.lifecycle import Reason
 from embedq.message import Draft
 from embedq.storage import ops
@@ -128,9 +129,9 @@ class JobStoresAgree(StoresAgree):
 
     @rule(held=names, ended=names, period=picks)
     def hold_quota(self, held: str, ended: str, period: int) -> None:
-        usage = [Usage(held, 1, self.now + 200 * (period % 3))]
+        usage = [Usage(hold_name(held, None), 1, self.now + 200 * (period % 3))]
         self.submit(lambda _: ops.RecordUsage(QUOTA_GROUP, usage), seqs=[])
-        self.submit(lambda _: EndHold(ended), seqs=[])
+        self.submit(lambda _: EndHold(hold_name(ended, None)), seqs=[])
 
     @rule(group=picks, chosen=some_picks)
     def expire(self, group: int, chosen: list[int]) -> None:

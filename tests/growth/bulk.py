@@ -78,6 +78,21 @@ def message_expiry(d, count):
 
 
 @workload
+def quota_changes(d, count):
+    vendor, far = d.broker.quota("vendor", rate="100/min"), data.far_ms(d.engine)
+    seqs = data.put(d.engine, "calls", count)
+    data.insert(
+        d.engine, "rate_usage", seqs, grp=QUOTA_GROUP, expires=far, deliveries=1, **data.WINDOW
+    )
+    yield
+    vendor.set(key="acme", concurrency=2)
+    vendor.hold("1h")
+    vendor.hold(0)
+    vendor.reset(key="acme")
+    d.run("61s")
+
+
+@workload
 def result_expiry(d, count):
     d.broker.queue("results", retain="1s").stats()
     seqs = data.results(d.engine, "results", count, ttl_s=1, keys=["dedup_key"])

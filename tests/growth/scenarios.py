@@ -36,7 +36,6 @@ from embedq.storage.ops.prefetch import SetStarted, Withhold
 from embedq.storage.ops.recovery import MarkVerified
 from embedq.storage.ops.timeline import SaveInterruptedSteps
 from embedq.storage.read import exported_journals
-from embedq.storage.read.limits import QUOTA_GROUP
 from embedq.storage.read.outbox import OutboxMessage, OutboxStatus
 from embedq.storage.sqlite import boot_checksum
 from embedq.storage.staged import Part
@@ -157,9 +156,6 @@ def add_unrelated_data(deployment, count):
         engine, "rate_usage", finished, grp=group, expires=far, deliveries=1, **data.WINDOW
     )
     data.insert(engine, "quota", finished, name="'other'", key="'\"'||n||'\"'", overrides="'{}'")
-    data.insert(
-        engine, "rate_usage", finished, grp=QUOTA_GROUP, expires=far, deliveries=1, **data.WINDOW
-    )
     data.insert(engine, "session", finished, id="n+1000000", name="'worker'", epoch=1, opened=0)
     delayed = data.put(engine, JOBS, count, available_at_ms=far)
     data.open_waits(engine, delayed, far)
@@ -468,7 +464,7 @@ def batches(d):
     yield
     failed.redrive()
     batch = d.broker.jobs.enqueue_batch([d.app.echo.call(), d.app.limited.call(1)])
-    d.engine.admin.limit_keys_exchange("limited", "default", {1: "key"})
+    d.engine.admin.limit_keys_exchange("limited", "default", {1: ("key", 1)})
     d.run()
     d.engine.maintenance.run_batches()
     batch.result(0)
