@@ -530,7 +530,7 @@ CREATE TABLE quota (
   overrides TEXT NOT NULL,                 -- JSON: the values that were set at run time
   PRIMARY KEY (name, key)
 ) WITHOUT ROWID;
-CREATE INDEX rate_usage_hold ON rate_usage ("window")
+CREATE INDEX rate_usage_hold ON rate_usage (window)
   WHERE grp = 0 AND substr("window", length("window") - 7) = ',"hold"]';
 """
 

@@ -62,7 +62,7 @@ def indexes_of(database: sqlite3.Connection) -> list[Cells]:
     for name, text in database.execute(
         "SELECT name, sql FROM sqlite_schema WHERE type='index' AND sql IS NOT NULL ORDER BY name"
     ):
-        match = re.search(r" ON (\w+) *\(([^)]*)\)(?: +WHERE +(.*))?$", text)
+        match = re.search(r" ON (\w+) *\(([^)]*)\)(?:\s+WHERE +(.*))?$", text)
         assert match is not None, text
         found.append([name, f"{match[1]} ({match[2]})", match[3] or "all"])
     return found

@@ -61,6 +61,8 @@ def job_id(path):
                 connection.execute(f"ALTER TABLE {each.table} DROP COLUMN {each.column_name}")
             elif each.is_table:
                 connection.execute(f"DROP TABLE {each.table}")
+            else:
+                connection.execute(f"DROP INDEX IF EXISTS {each.name}")
         connection.execute("PRAGMA user_version=5")
     return job_id
 

@@ -9,11 +9,11 @@ from embedq.storage.ops.base import Op, Transaction
 from embedq.storage.read.limits import QUOTA_GROUP, Usage
 
 _SAVE_QUOTA = replace("quota", "name,key", "name,key,declared,overrides")
-#: Repeats the condition of the index `rate_usage_hold`, so that no usage is scanned.
-_END_HOLD = f"""
-DELETE FROM rate_usage WHERE "window"=? AND grp={QUOTA_GROUP}
-AND substr("window",length("window")-7)=',"hold"]'
-"""
+#: Uses rate_usage_hold.
+END_HOLD = (
+    f'DELETE FROM rate_usage WHERE "window"=? AND grp={QUOTA_GROUP} '
+    """AND substr("window",length("window")-7)=',"hold"]'"""
+)
 
 
 class SaveLimits(Op, msgspec.Struct):
@@ -47,7 +47,7 @@ class EndHold(Op, msgspec.Struct):
     window: str
 
     def execute(self, tx: Transaction) -> None:
-        tx.execute(_END_HOLD, (self.window,))
+        tx.execute(END_HOLD, (self.window,))
 
 
 class RecordUsage(Op, msgspec.Struct):
