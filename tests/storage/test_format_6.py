@@ -78,6 +78,7 @@ def test_commands_read_and_copy_a_file_without_migrating_it(path, job_id, tmp_pa
     assert run.json("jobs", "show", job_id)["waiting_for"]["name"] == "paid"
     assert check(path).findings == []
     run.ok("doctor")
+    assert run.json("quotas")["quotas"] == []
     run.ok("backup", str(backup))
     assert salvage(path, salvaged).whole
     assert [*map(version_of, (path, backup, salvaged))] == [5, 5, schema.VERSION]
