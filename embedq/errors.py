@@ -293,7 +293,7 @@ class QuotaNotFound(JobError):
     """A command or the dashboard was given the name of a quota that is not listed."""
 
     code = "quota_not_found"
-    hint = "check the name with `embedq quotas`, or start the application that uses the quota"
+    hint = "check the name with `embedq quotas list`, or start the application that uses it"
 
 
 class OutboxError(EmbedqError):
