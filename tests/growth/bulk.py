@@ -5,6 +5,7 @@ Each is a generator that stores the rows before its `yield`, and handles them af
 
 import embedq
 from embedq.broker.dispositions import ACK
+from embedq.storage.read.limits import QUOTA_GROUP
 from tests.growth import data
 from tests.growth.scenarios import JOBS
 
@@ -77,6 +78,21 @@ def message_expiry(d, count):
 
 
 @workload
+def quota_changes(d, count):
+    vendor, far = d.broker.quota("vendor", rate="100/min"), data.far_ms(d.engine)
+    seqs = data.put(d.engine, "calls", count)
+    data.insert(
+        d.engine, "rate_usage", seqs, grp=QUOTA_GROUP, expires=far, deliveries=1, **data.WINDOW
+    )
+    yield
+    vendor.set(key="acme", concurrency=2)
+    vendor.hold("1h")
+    vendor.hold(0)
+    vendor.reset(key="acme")
+    d.run("61s")
+
+
+@workload
 def result_expiry(d, count):
     d.broker.queue("results", retain="1s").stats()
     seqs = data.results(d.engine, "results", count, ttl_s=1, keys=["dedup_key"])
@@ -84,6 +100,9 @@ def result_expiry(d, count):
     now = d.engine.now_ms()
     group = d.engine.group(d.engine.queue("results")).id
     data.insert(d.engine, "rate_usage", seqs, grp=group, expires=now, deliveries=1, **data.WINDOW)
+    data.insert(
+        d.engine, "rate_usage", seqs, grp=QUOTA_GROUP, expires=now, deliveries=1, **data.WINDOW
+    )
     data.insert(d.engine, "sink", seqs, name="'sink-'||n", expires=now, **data.SINK)
     yield
     drain(d, "msg", "job", "job_step", "dedup", "rate_usage", "sink")

@@ -69,7 +69,13 @@ def declare(broker):  # noqa: C901
     def echo(value: int = 0) -> int:
         return value
 
-    @job(rate="100/min", rate_per_key="10/min", limit_key=str, queue="limited")
+    @job(
+        rate="100/min",
+        rate_per_key="10/min",
+        limit_key=str,
+        queue="limited",
+        quota=broker.quota("vendor", rate="100/min", rate_per_key="10/min"),
+    )
     def limited(value: int) -> None: ...
 
     @job
@@ -149,6 +155,7 @@ def add_unrelated_data(deployment, count):
     data.insert(
         engine, "rate_usage", finished, grp=group, expires=far, deliveries=1, **data.WINDOW
     )
+    data.insert(engine, "quota", finished, name="'other'", key="'\"'||n||'\"'", overrides="'{}'")
     data.insert(engine, "session", finished, id="n+1000000", name="'worker'", epoch=1, opened=0)
     delayed = data.put(engine, JOBS, count, available_at_ms=far)
     data.open_waits(engine, delayed, far)
@@ -433,6 +440,21 @@ def client_requests(d):
 
 
 @scenario
+def quotas(d):
+    vendor = d.broker.quota("vendor")
+    vendor.hold("1h", key="1")
+    yield
+    vendor.set(rate="50/s")
+    vendor.set(key="1", concurrency=2)
+    vendor.hold("1s")
+    handle = d.app.limited.enqueue(1)
+    vendor.hold(0, key="1")
+    d.run("2s")
+    handle.result(0)
+    vendor.reset(key="1")
+
+
+@scenario
 def batches(d):
     late = d.app.echo.using(delay="1d")
     failed = d.broker.jobs.enqueue_batch([late.call(), d.app.echo.call()])
@@ -442,7 +464,7 @@ def batches(d):
     yield
     failed.redrive()
     batch = d.broker.jobs.enqueue_batch([d.app.echo.call(), d.app.limited.call(1)])
-    d.engine.admin.limit_keys_exchange("limited", "default", {1: "key"})
+    d.engine.admin.limit_keys_exchange("limited", "default", {1: ("key", 1)})
     d.run()
     d.engine.maintenance.run_batches()
     batch.result(0)

@@ -61,6 +61,8 @@ def job_id(path):
                 connection.execute(f"ALTER TABLE {each.table} DROP COLUMN {each.column_name}")
             elif each.is_table:
                 connection.execute(f"DROP TABLE {each.table}")
+            else:
+                connection.execute(f"DROP INDEX IF EXISTS {each.name}")
         connection.execute("PRAGMA user_version=5")
     return job_id
 
@@ -76,6 +78,7 @@ def test_commands_read_and_copy_a_file_without_migrating_it(path, job_id, tmp_pa
     assert run.json("jobs", "show", job_id)["waiting_for"]["name"] == "paid"
     assert check(path).findings == []
     run.ok("doctor")
+    assert run.json("quotas")["quotas"] == []
     run.ok("backup", str(backup))
     assert salvage(path, salvaged).whole
     assert [*map(version_of, (path, backup, salvaged))] == [5, 5, schema.VERSION]
