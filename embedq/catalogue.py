@@ -275,7 +275,7 @@ CATALOGUE: Final[Mapping[str, EventSpec]] = {
         INFO,
         "quota changes by",
         "quota {quota!r} was changed by {by}: {changes}",
-        "a value of a quota was set, reset or declared differently",
+        "a quota was held, or one of its values was set, reset or declared differently",
     ),
     "settings_changed": _spec(
         WARNING,

@@ -15,7 +15,7 @@ from embedq.broker.limits.options import (
 )
 from embedq.broker.limits.quota_status import QuotaQuery, QuotaStatus
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, LimitExceeded
+from embedq.errors import InvalidOption, LimitExceeded, invalid_value
 from embedq.names import check_quota_name
 from embedq.policy import Duration
 from embedq.support.unknown_names import check_known
@@ -147,4 +147,7 @@ def _checked(function: str, options: Any, key: str | None) -> QuotaValues:  # no
 
 
 def _text(key: object) -> str | None:
-    return None if key is None else str(key)
+    try:
+        return None if key is None else str(key).encode().decode()
+    except (ValueError, RecursionError):
+        raise invalid_value("key", key, "convertible to valid UTF-8 text") from None

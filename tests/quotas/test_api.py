@@ -34,6 +34,7 @@ def declare(broker, **options):
         (lambda _, q: q.set(key="a"), "needs a value to change"),
         (lambda _, q: q.set(key="a", rate_per_key="1/s"), "one key of a quota has no value"),
         (lambda _, q: q.reset("acme"), "a quota has no value 'acme'"),
+        (lambda _, q: q.set(key="x" * 256, rate="1/s"), "at most 255 bytes"),
         (lambda _, q: q.hold(-1), "duration"),
         (lambda _, q: q.hold("400d"), "from 0 seconds to 366 days"),
     ],

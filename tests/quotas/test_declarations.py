@@ -81,3 +81,13 @@ def test_usage_and_holds_survive_a_restart(worker):
         wait_until(lambda: vendor.status().waiting)
         assert (third.status().state, vendor.status().used) == ("queued", 2)
         assert vendor.status(key="acme").keys[0].held_until is not None
+
+
+def test_unusual_limit_key_can_be_held(worker):
+    with worker() as (vendor, _):
+        for key in ("", "a\nb\0", "x" * 255):
+            vendor.hold("1h", key=key)
+        vendor.set(key="a\nb\0", concurrency=2)
+    with worker() as (vendor, _):
+        keys = [(e.key, e.concurrency) for e in vendor.status().keys if e.held_until]
+        assert keys == [("", None), ("a\nb\0", 2), ("x" * 255, None)]

@@ -62,7 +62,7 @@ def test_refused_input_is_shown_again_and_changes_nothing(client, vendor):
         ("/quota/set", {"key": "a", "rate_per_key": "1/s"}, "Use rate or concurrency"),
         ("/quota/hold", {"duration": "soon"}, 'value="soon"'),
         ("/quota/hold", {"duration": "9" * 400}, "Duration"),
-        ("/quota/reset", {"key": "x" * 300, "ask_key": 1}, "longer than"),
+        ("/quota/reset", {"key": "x" * 300, "ask_key": 1}, "at most 255 bytes"),
     ):
         response = client.post(path, name="vendor", **fields)
         assert (response.status_code, expected in response.text) == (400, True), fields

@@ -14,7 +14,8 @@ from embedq.broker.limits.options import QuotaValues, check_quota_fields, parse_
 from embedq.broker.limits.quotas import QuotaState, hold_name
 from embedq.clock import to_ms
 from embedq.errors import invalid_value
-from embedq.names import check_key, check_quota_name
+from embedq.limits import LIMITS
+from embedq.names import check_quota_name
 from embedq.storage.ops import Op, RecordUsage
 from embedq.storage.ops.limits import EndHold, SaveQuota
 from embedq.storage.read.limits import QUOTA_GROUP, Usage
@@ -44,6 +45,10 @@ def _reconsider(engine: Core, name: str) -> None:
 
 def _encode(value: object) -> str:
     return msgspec.json.encode(value).decode()
+
+
+def _for_key(key: str | None) -> str:
+    return "" if key is None else " for one key"  # a key can be a redacted argument
 
 
 def _periods(quota: QuotaState, key: str | None) -> list[int]:
@@ -106,7 +111,7 @@ class ChangeQuota(Task):
             if before.get(name) != after.get(name)
         ]
         if changes and not is_new:
-            text = ", ".join(changes) + ("" if key is None else " for one key")
+            text = ", ".join(changes) + _for_key(key)
             engine.events.emit("quota_changed", quota=self._name, changes=text, by=self._by)
 
 
@@ -136,9 +141,11 @@ class HoldQuota(Task):
 
 
 def _check_account(name: str, key: str | None) -> None:
+    """Check what becomes an index entry, whose size PostgreSQL limits."""
     check_quota_name(name)
-    if key not in (None, ""):  # calls without a limit key have the empty one
-        check_key(key, "key")
+    if key is not None and len(key.encode()) > LIMITS.key_bytes:
+        hint = "let limit_key return a shorter value, such as an id or a hash"
+        raise invalid_value("key", key, f"at most {LIMITS.key_bytes} bytes long", hint)
 
 
 def declare_missing(engine: Core, name: str, values: QuotaValues) -> None:
@@ -164,10 +171,12 @@ def reset_values(engine: Core, name: str, key: str | None, fields: list[str], by
     commit_recorded(engine, ChangeQuota(engine, name, key=key, removed=fields or removed, by=by))
 
 
-def hold(engine: Core, name: str, key: str | None, seconds: float) -> None:
+def hold(engine: Core, name: str, key: str | None, seconds: float, by: str) -> None:
     """Implement `Admin.quota_hold`."""
     _check_account(name, key)
     if not 0 <= seconds <= _MAX_HOLD_S:
         raise invalid_value("duration", seconds, "from 0 seconds to 366 days")
     duration_ms = max(to_ms(seconds), 1) if seconds else 0
     commit_recorded(engine, HoldQuota(engine, name, key, duration_ms))
+    change = f"a hold of {seconds:g} s" if seconds else "the end of its hold"
+    engine.events.emit("quota_changed", quota=name, changes=change + _for_key(key), by=by)

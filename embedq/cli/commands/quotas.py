@@ -160,7 +160,7 @@ def hold(common: GlobalOptions, name: str, duration: str, key: str | None) -> No
     """
     seconds = parse_seconds(duration, "duration")
     with _changing(common, name) as admin:
-        admin.quota_hold(name, key, seconds)
+        admin.quota_hold(name, key, seconds, _CHANGED_BY)
         status = _changed_status(admin, name, key)
     state = f"is on hold until {_hold_end(status)} UTC" if status.held_until else "is not on hold"
     _report(common, name, key, status, state)

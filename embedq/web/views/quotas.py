@@ -73,7 +73,7 @@ def hold(context: Context) -> Response:
     def change(admin: Admin, name: str, key: str | None) -> str:
         text = context.text("duration").strip()
         seconds = parse_duration(float(text) if text.isdecimal() else text, "duration")
-        admin.quota_hold(name, key, seconds)
+        admin.quota_hold(name, key, seconds, _CHANGED_BY)
         return "quota-held" if seconds else "quota-released"
 
     return _apply(context, change)
