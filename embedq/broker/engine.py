@@ -487,6 +487,7 @@ class Engine:
                 waiter.cancelled = True
                 if waiter.claim_options is not None:
                     waiter.claim_options.group.waiters.remove(waiter)
+                    waiter.claim_options.group.notice_demand()
                 waiter.signal()
 
     # Settling

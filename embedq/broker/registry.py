@@ -213,6 +213,7 @@ def pause_queue(engine: Core, queue: QueueState, *, paused: bool) -> None:
         queue.joiners.wake_all()
         for group in queue.groups:
             group.waiters.wake_all()
+            group.notice_demand()
         engine.events.emit("paused" if paused else "resumed", queue=queue.name)
 
     commit_recorded(engine, ExclusiveOpsTask([Pause(queue.id, paused)], on_commit))

@@ -174,10 +174,13 @@ def report_waiting(engine: Core, queue: str, seq: int, token: int, run: WaitingR
             runs[lease] = run
             group.wake_for_slot()
             group.queue.joiners.wake_all()
-        if run.slot != "requested":
-            is_needed = run.slot == "held" and any(e.slot == "requested" for e in runs.values())
-            return not (is_needed or delays_others(engine, lease))
         limiter = group.index.limiter
+        if run.slot != "requested":
+            is_needed = run.slot == "held" and (
+                any(each.slot == "requested" for each in runs.values())
+                or (isinstance(limiter, Limiter) and limiter.delays_peers(seq))
+            )
+            return not (is_needed or delays_others(engine, lease))
         if not isinstance(limiter, Limiter) or engine.writer.change(lambda: limiter.has_slot(seq)):
             del runs[lease]
         return lease not in runs

@@ -43,6 +43,8 @@ class Gate:
         self.own = None if limit.own_values == LimitValues() else Meter(limit.own_values)
         self.meters = quotas if self.own is None else [self.own, *quotas]
         self.running: Counter[str | None] = Counter()
+        #: The accounts in which its reservations have delayed others, and its demand at that time.
+        self.delaying: dict[tuple[Meter, str | None], Demand] = {}
         #: The meters that have refused the first messages of keys, by key.
         self.refused: dict[str, Meter] = {}
         #: The meter whose limits of all keys have refused a message in the latest search.
@@ -87,14 +89,31 @@ class Gate:
         if key is None:
             if self.refused_by is meter:
                 self.owner.wake()
-        elif key in self.refused or (self._refused_suspect or ("",))[0] == key:
+        elif key in self.refused or self._is_behind_suspect(key):
             self.update(key)
             self.owner.wake()
+
+    def _is_behind_suspect(self, key: str) -> bool:
+        return self._refused_suspect is not None and self._refused_suspect[0] == key
+
+    def notice_demand(self) -> None:
+        """Let others use the reserved capacity if the group's workers are busy or have stopped."""
+        demand = self.demand()
+        for meter, account in [each for each, was in self.delaying.items() if demand < was]:
+            del self.delaying[meter, account]
+            meter.notify_others(account, self)
+
+    def needs_slot(self, meter: Meter, key: str) -> bool:
+        """Return whether a refused message waits for the slot of a call with this key."""
+        if self.refused_by is meter and not meter.has_slot(None):
+            return True
+        return self.refused.get(key) is meter and not meter.has_slot(key)
 
     def reconsider_all(self) -> None:
         """Check all refused messages again, and forget their reservations."""
         for key in list(self._requests):
             self.withdraw(key)
+        self.delaying.clear()
         for key in list(self.refused):
             self.update(key)
         self.owner.wake()
@@ -102,7 +121,8 @@ class Gate:
     def notice_removed(self, seqs: set[int]) -> None:
         """Reconsider the keys whose expensive first messages were removed."""
         for seq in self._expensive.keys() & seqs:
-            self.update(self._expensive.pop(seq))
+            self.withdraw(key := self._expensive.pop(seq))
+            self.update(key)
             self.owner.wake()
 
     def count_running(self, key: str, amount: int) -> None:

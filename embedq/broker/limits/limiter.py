@@ -48,7 +48,7 @@ from embedq.broker.limits.scope import (
     rank_of,
 )
 from embedq.broker.ready import FRESH, Entry, Timeline, WaitingClaim
-from embedq.broker.refill import recover_counted_leases
+from embedq.broker.refill import recover_counted_leases, recover_leases
 from embedq.broker.retries import limit_claim, next_suspect
 from embedq.broker.state import GroupState, Lease
 from embedq.clock import SystemClock, to_ms
@@ -163,6 +163,7 @@ class Limiter:
         finally:
             self._is_searching = self.is_claiming = False
         self._was_empty, self._waiter = not order, None
+        self.notice_demand()
         taken = [(seq, self._index.entries.pop(seq)) for seq in order]
         fresh = [seq for seq, entry in taken if entry is FRESH]
         return fresh, [pair for pair in taken if pair[1] is not FRESH], order
@@ -318,10 +319,18 @@ class Limiter:
         if group.queue.paused:
             return Demand.NONE
         # A waiter that was woken is not in `waiters` until it has claimed again.
-        has_left = waiter is not None and (waiter.cancelled or waiter.is_abandoned)
+        has_left = waiter is not None and (
+            waiter.cancelled or waiter.is_abandoned or not waiter.woken
+        )
         if self.is_claiming or group.waiters or (self._was_empty and not has_left):
             return Demand.IDLE
         return Demand.BUSY if group.leases else Demand.NONE
+
+    def notice_demand(self) -> None:
+        """Wake the groups that wait for capacity which this group may no longer need."""
+        for scope in self.scopes.values():
+            if scope.delaying:
+                scope.notice_demand()
 
     def record_waiter(self, waiter: WaitingClaim) -> None:
         """Record that the latest claim waits for a message."""
@@ -338,6 +347,20 @@ class Limiter:
         for peer in self.peers:
             if any(each.refused or each.refused_by for each in peer.scopes.values()):
                 peer.wake()
+
+    def delays_peers(self, seq: int) -> bool:
+        """Return whether another group may be waiting for the slot of a leased message."""
+        if (own := self._running.get(seq)) is None:
+            return False
+        scope, key = own
+        for peer in self.peers:
+            runs = peer.group.waiting_runs.items()
+            if any(lease.is_held and run.slot == "requested" for lease, run in runs):
+                return True
+            others = peer.scopes.values()
+            if any(each.needs_slot(meter, key) for each in others for meter in scope.meters):
+                return True
+        return False
 
     def peer_groups(self) -> list[GroupState]:
         """Return the other groups whose leases count against this group's quotas."""
@@ -468,6 +491,7 @@ class Limiter:
             scope.begin()
         self.count_leases(now)
         for peer in self.peers:
+            recover_leases(self._engine, peer.group)  # rebuilding its index drops them
             peer.count_leases(now)
         if self._engine.quotas.outdated:
             reload_usage(self._engine)
@@ -516,6 +540,7 @@ class Limiter:
         self._meters = list(dict.fromkeys(meters))
         self._running, self._charged, self._taken_at, self._unstarted = {}, {}, {}, set()
         self._uncounted = {}
+        self.oversized = {n: why for n, why in self.oversized.items() if n in self.group.leases}
         group = self.group.id
         stored = self._engine.store.query(lambda db: limit_queries.stored_usage(db, group, now))
         costs = defaultdict(list)

@@ -5,7 +5,9 @@ access requires the writer lock. Times are monotonic milliseconds.
 
 Several scopes can share a meter. So that none of them is starved, a scope whose next message is
 refused reserves its cost and a slot, and later messages of other scopes can use only the rest. A
-reservation that the account could satisfy lapses if it is not used.
+reservation that the account could satisfy lapses if it is not used. After the first lapse, a
+reserved cost is kept for a further period, so that a message can collect the capacity of several
+busy quotas.
 """
 
 from __future__ import annotations
@@ -46,6 +48,8 @@ class Member(Protocol):
 
     #: The leased messages of each account.
     running: Counter[str | None]
+    #: The accounts in which its reservations have delayed others, and its demand at that time.
+    delaying: dict[tuple[Meter, str | None], Demand]
 
     def demand(self) -> Demand:
         """Return whether workers would start the scope's next message."""
@@ -70,8 +74,9 @@ class Request:
         self.patience_ms = _FIRST_PATIENCE_MS
         #: The account that refused it last.
         self.refused_by: tuple[Meter, str | None] | None = None
-        #: The accounts in which it has a reservation, and when that lapses.
-        self.reserved: dict[tuple[Meter, str | None], float] = {}
+        #: The accounts in which it has a reservation, and when its slot and its cost lapse. That
+        #: is None until the account could satisfy the reservation.
+        self.reserved: dict[tuple[Meter, str | None], tuple[int, int] | None] = {}
 
 
 class Window:
@@ -249,6 +254,7 @@ class Meter:
     ) -> tuple[float, float]:
         """Subtract the reservations that precede a request from the cost and slots available."""
         room, free = capacity
+        counted: list[Request] = []
         for other in sorted(self._reservations[key].values(), key=lambda each: each.order):
             if other.order >= request.order:
                 break
@@ -256,21 +262,32 @@ class Meter:
             # A busy group loses nothing to a message that needs as much as its own.
             if demand is Demand.NONE or (demand is Demand.BUSY and other.cost <= request.cost):
                 continue
-            if other.cost <= max(room, 0) and free > 0 and self._has_lapsed(key, other, now):
-                continue
-            room, free = room - other.cost, free - (demand is Demand.IDLE)
+            keeps_slot = demand is Demand.IDLE
+            if other.cost <= max(room, 0) and free > 0:
+                slot_lapses, cost_lapses = self._lapse_times(key, other, now)
+                if cost_lapses <= now:
+                    other.patience_ms = min(2 * other.patience_ms, _MAX_PATIENCE_MS)
+                    self._remove(key, other)
+                    continue
+                keeps_slot &= now < slot_lapses
+            room, free = room - other.cost, free - keeps_slot
+            if free <= 0 or request.cost > max(room, 0):
+                for each in (*counted, other):
+                    each.member.delaying[self, key] = each.member.demand()
+                break
+            counted.append(other)
         return room, free
 
-    def _has_lapsed(self, key: str | None, request: Request, now: int) -> bool:
-        """Start the timer of a reservation that could be used, or remove it if that has ended."""
-        lapses_at = request.reserved[self, key]
-        if lapses_at == math.inf:
-            request.reserved[self, key] = now + request.patience_ms
-            self.window(key).add(now + request.patience_ms, key or "", 0)
-        elif lapses_at <= now:
-            request.patience_ms = min(2 * request.patience_ms, _MAX_PATIENCE_MS)
-            self._remove(key, request)
-        return lapses_at <= now
+    def _lapse_times(self, key: str | None, request: Request, now: int) -> tuple[int, int]:
+        """Start the timers of a reservation that could be used, and return when they end."""
+        if (times := request.reserved[self, key]) is None:
+            rate, at = self.allowance(key).rate, now + request.patience_ms
+            has_lapsed = request.patience_ms > _FIRST_PATIENCE_MS
+            extension = rate.period_ms if rate and has_lapsed and request.cost else 0
+            times = request.reserved[self, key] = at, at + extension
+            for each in set(times):
+                self.window(key).add(each, key or "", 0)
+        return times
 
     def reserve(self, key: str | None, request: Request) -> None:
         """Reserve capacity for a refused message. A member has one reservation in an account."""
@@ -279,13 +296,17 @@ class Meter:
             if previous is not None and previous is not request:
                 self._remove(key, previous)
             self._reservations.setdefault(key, {})[request.member] = request
-            request.reserved[self, key] = math.inf
+            request.reserved[self, key] = None
 
     def cancel(self, key: str | None, request: Request) -> None:
         """Remove a reservation, and let the other members use its capacity."""
         self._remove(key, request)
+        self.notify_others(key, request.member)
+
+    def notify_others(self, key: str | None, reserving: Member) -> None:
+        """Let the other members check the messages that a reservation may have delayed."""
         for member in self.members:
-            if member is not request.member:
+            if member is not reserving:
                 member.reconsider(self, key)
 
     def _remove(self, key: str | None, request: Request) -> None:
@@ -293,5 +314,6 @@ class Meter:
         reservations = self._reservations.get(key, {})
         if reservations.get(request.member) is request:
             del reservations[request.member]
+            request.member.delaying.pop((self, key), None)
             if not reservations:
                 del self._reservations[key]
