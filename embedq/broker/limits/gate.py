@@ -52,8 +52,8 @@ class Gate:
         #: Whether that message is a crash suspect, which all others must wait for.
         self.suspect_waits = False
         self._refused_suspect: tuple[str, Meter] | None = None  # by the limits of its key
-        #: The keys of the refused messages that cost more than others may, by seq.
-        self._expensive: dict[int, str] = {}
+        #: The keys of the refused messages that can delay others, by seq.
+        self._obstacles: dict[int, str] = {}
         self._requests: dict[str, Request] = {}
         #: The keys that were refused outside a claim, and therefore have no reservation.
         self._unreserved: set[str] = set()
@@ -100,8 +100,7 @@ class Gate:
         """Let others use the reserved capacity if the group's workers are busy or have stopped."""
         demand = self.demand()
         for meter, account in [each for each, was in self.delaying.items() if demand < was]:
-            del self.delaying[meter, account]
-            meter.notify_others(account, self)
+            meter.reconsider_delayed(account, self)
 
     def needs_slot(self, meter: Meter, key: str) -> bool:
         """Return whether a refused message waits for the slot of a call with this key."""
@@ -119,9 +118,9 @@ class Gate:
         self.owner.wake()
 
     def notice_removed(self, seqs: set[int]) -> None:
-        """Reconsider the keys whose expensive first messages were removed."""
-        for seq in self._expensive.keys() & seqs:
-            self.withdraw(key := self._expensive.pop(seq))
+        """Reconsider the keys whose refused first messages were removed."""
+        for seq in self._obstacles.keys() & seqs:
+            self.withdraw(key := self._obstacles.pop(seq))
             self.update(key)
             self.owner.wake()
 
@@ -164,20 +163,23 @@ class Gate:
         if self._refused_suspect is not None and self._refused_suspect[0] == key:
             self.refused[key] = self._refused_suspect[1]
             return False
+        self._obstacles.pop(seq, None)
         if cost > 1 and self.excess(key, cost):
             return True
         request = self._requests.get(key) or Request(self, (level, next(_tickets)), cost)
-        request.order, request.cost = (level, request.order[1]), cost
+        if (level, cost) != (request.order[0], request.cost):  # the key has another first message
+            request.order, request.cost = (level, request.order[1]), cost
+            for meter, account in request.reserved:
+                meter.reconsider_delayed(account, self)
         if (refusal := self._refusal(key, request)) is None:
-            self._expensive.pop(seq, None)
             return True
         meter, account = request.refused_by = refusal
         if account is None:
             self.refused_by = meter
         else:
             self.refused[key] = meter
-        if cost > 1:
-            self._expensive[seq] = key
+        if cost > 1 or self.limit.quotas:
+            self._obstacles[seq] = key
         if not self.limit.quotas:
             return False
         if self.owner.is_claiming:
@@ -221,7 +223,7 @@ class Gate:
 
     def next_expiries(self) -> Iterator[int]:
         """Yield times at which the meters may admit a message that they refuse now."""
-        cost = 1 if self.limit.computed_cost else self.limit.cost
+        cost = 0 if self.limit.computed_cost else self.limit.cost
         full = [meter for meter in self.meters if not meter.has_room(None, cost)]
         windows = [meter.total for meter in full] or [meter.per_key for meter in self.meters]
         if self.refused_by is not None:

@@ -1,20 +1,25 @@
 """The exchange in which workers compute the limit keys and costs that producers did not store.
 
 The calls are not leased for it, so the exchange costs no attempt and counts against no rate. The
-keys are kept in memory only, and are requested again after a retry or a failover.
+limiter keeps the results in memory only, and requests them again after a retry or a failover. The
+stored keys serve only the filters of job lists.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from embedq.broker.core import Core
+from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.waiting import WAIT_MAX_S
 from embedq.broker.limits.limiter import Computed, Limiter
+from embedq.broker.limits.options import KEY_HEADER, headers_in
 from embedq.broker.state import GroupState
+from embedq.errors import StorageError
+from embedq.storage.ops.limit_keys import SaveLimitKeys
 from embedq.storage.read import limits as limit_queries
 
 _RESPONSE_BYTES: Final = 1 << 20
@@ -36,10 +41,21 @@ def exchange_keys(
         limiter.expect_keys()
         return limiter.key_requests()
 
+    if computed := {seq: key for seq, (key, _) in keys.items() if key}:
+        with suppress(StorageError):  # jobs must run without them
+            _store_keys(engine, computed)
     with engine.writer.entry, engine.writer.lock:
         engine.writer.settle()
         seqs = engine.writer.change(exchange)
     return engine.store.query(lambda db: limit_queries.bodies_of(db, seqs, _RESPONSE_BYTES))
+
+
+def _store_keys(engine: Core, computed: Mapping[int, str]) -> None:
+    """Store the keys of the calls that have none in a header. The others lacked only a cost."""
+    stored = engine.store.query(lambda db: limit_queries.headers_of(db, list(computed), ()))
+    explicit = {seq for seq, (encoded, _) in stored.items() if KEY_HEADER in headers_in(encoded)}
+    if missing := {seq: key for seq, key in computed.items() if seq not in explicit}:
+        engine.writer.run(StoreOnlyTask(SaveLimitKeys(missing)))
 
 
 def wait_for_requests(engine: Core, group: GroupState, timeout: float) -> None:

@@ -33,6 +33,7 @@ from embedq.broker.limits.options import (
     JOB_HEADER,
     DeliveryLimit,
     RateDelays,
+    headers_in,
     stored_cost,
 )
 from embedq.broker.limits.quotas import window_name
@@ -67,7 +68,6 @@ _KEY_SEARCH: Final = 10_000
 #: Seconds of real time after which messages share one key if no worker has computed their keys.
 KEY_TIMEOUT_S: Final = 30.0
 
-_decode_headers = msgspec.msgpack.Decoder(dict[str, str]).decode
 #: A stored window is named by its scope and its key, which is None for the rate of all keys.
 _decode_window = msgspec.json.Decoder(tuple[tuple[str, str] | None, str | None]).decode
 
@@ -141,6 +141,7 @@ class Limiter:
         self._waiter: WaitingClaim | None = None
         # The state of the current claim.
         self._is_searching = False
+        self._is_outdated = False  # whether a reservation has ended since the search began
         self._filled: set[tuple[Scope, str]] = set()  # keys that this prefetch has made full
         self._end_rank = LAST_RANK
         self._usage: list[_Charge] = []
@@ -159,7 +160,9 @@ class Limiter:
         self._is_searching = self.is_claiming = True
         try:
             self._begin(now)
+            self._is_outdated = False
             order = self._select(limit, now, prefetch=prefetch)
+            self.should_retry |= self._is_outdated and not order
         finally:
             self._is_searching = self.is_claiming = False
         self._was_empty, self._waiter = not order, None
@@ -337,8 +340,10 @@ class Limiter:
         self._waiter = waiter
 
     def wake(self) -> None:
-        """Let a waiting claim search again, unless a claim is searching."""
-        if not self._is_searching:
+        """Let a waiting claim search again, or else the one that is searching."""
+        if self._is_searching:
+            self._is_outdated = True
+        else:
             self.wakeups += 1
             self.group.waiters.wake()
 
@@ -573,10 +578,7 @@ class Limiter:
                 yield seq, default, "", default.limit.cost
                 continue
             encoded, job = stored.get(seq, (b"", ""))
-            try:
-                headers = _decode_headers(encoded) if encoded else {}
-            except (msgspec.MsgspecError, TypeError, UnicodeDecodeError):
-                headers = {}  # the claim dead-letters the message as corrupt
+            headers = headers_in(encoded)
             if job:  # the header is missing if the producer did not know of the limit
                 headers[JOB_HEADER] = job
             scope = default

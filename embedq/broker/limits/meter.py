@@ -267,7 +267,7 @@ class Meter:
                 slot_lapses, cost_lapses = self._lapse_times(key, other, now)
                 if cost_lapses <= now:
                     other.patience_ms = min(2 * other.patience_ms, _MAX_PATIENCE_MS)
-                    self._remove(key, other)
+                    self.cancel(key, other)
                     continue
                 keeps_slot &= now < slot_lapses
             room, free = room - other.cost, free - keeps_slot
@@ -294,26 +294,23 @@ class Meter:
         if len(self.members) > 1:
             previous = self._reservations.get(key, {}).get(request.member)
             if previous is not None and previous is not request:
-                self._remove(key, previous)
+                self.cancel(key, previous)
             self._reservations.setdefault(key, {})[request.member] = request
             request.reserved[self, key] = None
 
+    def reconsider_delayed(self, key: str | None, reserving: Member) -> None:
+        """Let the other members check the messages that a member's reservation has delayed."""
+        if reserving.delaying.pop((self, key), None) is not None:
+            for member in self.members:
+                if member is not reserving:
+                    member.reconsider(self, key)
+
     def cancel(self, key: str | None, request: Request) -> None:
         """Remove a reservation, and let the other members use its capacity."""
-        self._remove(key, request)
-        self.notify_others(key, request.member)
-
-    def notify_others(self, key: str | None, reserving: Member) -> None:
-        """Let the other members check the messages that a reservation may have delayed."""
-        for member in self.members:
-            if member is not reserving:
-                member.reconsider(self, key)
-
-    def _remove(self, key: str | None, request: Request) -> None:
         del request.reserved[self, key]
         reservations = self._reservations.get(key, {})
         if reservations.get(request.member) is request:
             del reservations[request.member]
-            request.member.delaying.pop((self, key), None)
             if not reservations:
                 del self._reservations[key]
+            self.reconsider_delayed(key, request.member)
