@@ -204,6 +204,7 @@ class Maintenance:
         known = [group for group, due in self._due.items() if due <= now or not group.waiters]
         for group in {*others, *known}:
             self._due.pop(group, None)
+            group.notice_demand()  # a consumer that polls gives no notice when it stops
             if not group.waiters or group.queue.paused:
                 continue
             index = group.index

@@ -15,6 +15,7 @@ from embedq.broker.dispositions import ACK, UNSTARTED
 from embedq.broker.host import open_engine
 from embedq.broker.lease_recovery import expect_sessions
 from embedq.broker.limits.options import COST_HEADER, JOB_HEADER, KEY_HEADER, parse_limits
+from embedq.broker.limits.quota_status import QuotaQuery
 from embedq.broker.refill import recover_leases, refill_index
 from embedq.broker.state import Waiter
 from embedq.clock import VirtualClock
@@ -39,11 +40,12 @@ ACTIONS = {
     "cancel": 1,
     "set_value": 0.7,
     "hold": 0.7,
-    "prefetch": 1,
+    "prefetch": 2,
     "toggle_worker": 1,
     "toggle_pause": 0.5,
     "redeclare": 0.3,
     "fail_commit": 0.7,
+    "check_status": 2,
     "purge": 0.1,
     "interrupt": 0.2,
     "kill": 0.3,
@@ -128,7 +130,9 @@ class Model:
             self.location, durability="normal", clock=self.clock, limits=small, maintenance=False
         )
         policy = QueuePolicy(max_attempts=0, max_crashes=0)
-        self.groups = {each: engine.group(engine.queue(each[0], policy), each[1]) for each in GROUPS}
+        self.groups = {
+            each: engine.group(engine.queue(each[0], policy), each[1]) for each in GROUPS
+        }
         if expects_client:
             expect_sessions(engine, [self.token])
         else:
@@ -161,18 +165,21 @@ class Model:
     def owners(self, call):
         return {owner for owner, *_ in self.accounts(call)}
 
+    def used(self, account):
+        since = self.clock.monotonic() - PERIOD
+        return sum(cost for at, each, cost in self.starts if each == account and at > since)
+
     def violation(self, call):
         """Return the limit that a start of the call would exceed now, or None."""
         now = self.clock.monotonic()
         for owner, key, rate, slots in self.accounts(call):
-            recent = (cost for at, to, cost in self.starts if to == (owner, key) and at > now - PERIOD)
             running = sum(
                 owner in self.owners(each) and key in (None, each.key)
                 for each in self.running.values()
             )
             if self.holds.get((owner, key), now) > now:
                 return f"the hold of {owner, key}"
-            if rate and call.cost and sum(recent) + call.cost > rate:
+            if rate and call.cost and self.used((owner, key)) + call.cost > rate:
                 return f"the rate of {owner, key}"
             if slots and running >= slots:
                 return f"the concurrency of {owner, key}"
@@ -207,6 +214,13 @@ class Model:
                     self.groups[worker.group].waiters.remove(worker.waiter)
                     self.claim(worker)
                     assert worker.lease is None, f"{worker.group} was not woken"
+
+    def check_status(self):
+        """Compare the reported usage with the record."""
+        for status in self.engine.admin.quota_list(QuotaQuery()):
+            running = sum(status.name in self.owners(each) for each in self.running.values())
+            recorded = self.used((status.name, None)), running
+            assert (status.used, status.running) == recorded, "the status is wrong"
 
     def drain(self):
         """Check that every call starts, once all workers are running."""
@@ -262,7 +276,9 @@ class Model:
         needing = [name for name, group in self.groups.items() if group.index.limiter.needs_keys]
         for name in needing:
             bodies = self.engine.admin.limit_keys_exchange(*name, {})
-            keys = {seq: (body[1:].decode(), int(body[:1] or 1)) for seq, (_, body) in bodies.items()}
+            keys = {
+                seq: (body[1:].decode(), int(body[:1] or 1)) for seq, (_, body) in bodies.items()
+            }
             self.engine.admin.limit_keys_exchange(*name, keys)
         return bool(needing)
 

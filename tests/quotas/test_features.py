@@ -1,5 +1,8 @@
 """Quotas together with other features, in the sandbox."""
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 
 import embedq
@@ -143,6 +146,28 @@ def test_call_by_name_above_the_rate_fails_and_can_be_redriven(app):
     app.quota.set(rate="11/m")
     assert handle.redrive()
     assert app.run() == [(0, 10), (600, 11)]
+
+
+def test_edited_dead_letter_has_its_new_cost(app):
+    @app.broker.job(name="check", quota=app.quota, cost=lambda cost: cost, retry=RetryPolicy(1))
+    def check(cost: int) -> None:
+        if app.record(cost) == 2:
+            raise ValueError(cost)
+
+    handle = check.enqueue(2)
+    app.box.run_until_idle()
+    dead = app.broker.queue("check").dead
+    dead.redrive_edited(handle.id, check.call(9).body)
+    assert app.run() == [(0, 2), (60, 9)]
+
+
+def test_calls_from_an_outbox_have_their_costs(app, tmp_path):
+    use = app.job()
+    app.broker.outbox(lambda: sqlite3.connect(tmp_path / "shop.db")).create_table()
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as db, db:
+        for cost in (6, 7):
+            use.using(transaction=db).enqueue(cost)
+    assert app.run() == [(0, 6), (60, 7)]
 
 
 def test_explicit_key_is_the_only_key_of_a_call_without_a_cost(sandbox_storage, app):

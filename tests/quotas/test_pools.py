@@ -78,6 +78,26 @@ def test_queues_share_a_quota_on_each_pool(job_folder, pool, role):
         assert refused.result(TIMEOUT_S) == 11
 
 
+@pytest.mark.parametrize("pool", ["threads", "tasks"])
+def test_stopped_worker_keeps_no_reservation(job_folder, pool):
+    path = job_folder / "q.db"
+    remaining = Broker(path, durability="normal")
+    quota = remaining.quota("vendor", rate="10/d")
+    cheap = remaining.job(other_work, name="cheap", quota=quota)
+    stopping = Broker(path, durability="normal")
+    function = async_work if pool == "tasks" else work
+    expensive = stopping.job(function, name="expensive", quota=stopping.quota("vendor"), cost=10)
+    with remaining, stopping:
+        cheap.enqueue(1).result(TIMEOUT_S)
+        reserving = expensive.enqueue(1)
+        wait_until(lambda: remaining.queue("expensive").stats().group("default").waiters)
+        wait_until(lambda: "vendor" in str(reserving.why_waiting()))
+        delayed = cheap.enqueue(2)
+        wait_until(lambda: "vendor" in str(delayed.why_waiting()) or delayed.status().attempts)
+        stopping.stop()
+        assert delayed.result(TIMEOUT_S) == 2
+
+
 def record(number: int) -> None:
     (folder() / f"start-{number}-{os.getpid()}").touch()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.broker.claim import abandon_wait
+from embedq.broker.claim import ClaimTask, abandon_wait
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.jobs.suspension import report_waiting
 from embedq.broker.lease_recovery import expect_sessions
@@ -12,7 +12,7 @@ from embedq.broker.state import WaitingRun
 from embedq.errors import StorageError
 from embedq.message import draft
 from embedq.storage.ops import OpenSession
-from tests.broker.support import die, open_test_engine, seqs, wait
+from tests.broker.support import LEASE_S, commit_together, die, open_test_engine, seqs, wait
 from tests.quotas.model import failing_commits
 
 
@@ -73,6 +73,20 @@ def test_reservation_of_a_stopped_worker_ends_with_its_last_call(engine):
     assert seqs(engine.claim(small)) == cheap
 
 
+def test_reservation_of_a_claim_that_does_not_wait_ends(engine, monkeypatch):
+    engine.admin.quota_declare("q", {"rate": "10/h"})
+    large, small = user(engine, "large"), user(engine, "small")
+    put(engine, large, 1, 10)
+    engine.ack(*engine.claim(large))
+    assert engine.claim(large) == []
+    cheap = put(engine, small, 1)
+    waiter = wait(engine, small)
+    monkeypatch.setattr("embedq.broker.limits.limiter._POLL_TIMEOUT_S", 0)
+    engine.maintenance.wake_due()
+    assert waiter.woken
+    assert seqs(engine.claim(small)) == cheap
+
+
 def test_call_with_two_busy_quotas_is_not_starved(engine, clock):
     for name in "qr":
         engine.admin.quota_declare(name, {"rate": "6/h"})
@@ -97,8 +111,6 @@ def test_calls_of_one_queue_use_no_memory_in_a_queue_without_workers(engine):
     engine.admin.quota_declare("q", {"concurrency": 5})
     stopped, busy = user(engine, "stopped"), user(engine, "busy")
     put(engine, stopped, 1)
-    stopped.index.limiter.can_deliver(engine.now_ms())
-    put(engine, stopped, 1, 1)
     engine.ack(*engine.claim(stopped))
     put(engine, stopped, 1)
     stopped.index.limiter.can_deliver(engine.now_ms())
@@ -106,6 +118,20 @@ def test_calls_of_one_queue_use_no_memory_in_a_queue_without_workers(engine):
     for _ in range(30):
         engine.ack(*engine.claim(busy))
     assert 0 < len(stopped.index.limiter.scopes[None]._candidates) < 10
+
+
+@pytest.mark.parametrize("values", [{"rate": "1/h"}, {"concurrency": 1}])
+def test_claims_in_one_commit_share_the_capacity(engine, values):
+    engine.admin.quota_declare("q", values)
+    groups = [user(engine, name) for name in ("first", "second")]
+    for group in groups:
+        assert engine.claim(group) == []
+    for group in groups:
+        put(engine, group, 1)
+    claims = [ClaimTask(engine, group, 1, LEASE_S, engine.session) for group in groups]
+    with failing_commits(engine):
+        commit_together(engine, *claims)
+    assert [len(engine.claim(group)) for group in groups] == [1, 0]
 
 
 def test_failed_commit_does_not_mark_a_call_as_too_expensive(engine):

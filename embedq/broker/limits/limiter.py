@@ -67,6 +67,8 @@ _FAIR_SCAN_BATCH: Final = 2048
 _KEY_SEARCH: Final = 10_000
 #: Seconds of real time after which messages share one key if no worker has computed their keys.
 KEY_TIMEOUT_S: Final = 30.0
+#: Seconds of real time for which a group is idle after an empty claim that does not wait.
+_POLL_TIMEOUT_S: Final = 5.0
 
 #: A stored window is named by its scope and its key, which is None for the rate of all keys.
 _decode_window = msgspec.json.Decoder(tuple[tuple[str, str] | None, str | None]).decode
@@ -136,8 +138,8 @@ class Limiter:
         self._computed_keys: dict[int, Computed] = {}  # of messages outside the backlogs
         self._keys_deadline: float | None = None
         self._keys_timed_out = False
-        #: Whether the latest claim found nothing, and its waiter if it has one.
-        self._was_empty = False
+        #: The real time of the latest claim if it found nothing, and its waiter if it has one.
+        self._empty_at: float | None = None
         self._waiter: WaitingClaim | None = None
         # The state of the current claim.
         self._is_searching = False
@@ -165,7 +167,7 @@ class Limiter:
             self.should_retry |= self._is_outdated and not order
         finally:
             self._is_searching = self.is_claiming = False
-        self._was_empty, self._waiter = not order, None
+        self._empty_at, self._waiter = None if order else SystemClock.monotonic(), None
         self.notice_demand()
         taken = [(seq, self._index.entries.pop(seq)) for seq in order]
         fresh = [seq for seq, entry in taken if entry is FRESH]
@@ -318,16 +320,19 @@ class Limiter:
 
     def demand(self) -> Demand:
         """Return whether the group's workers would start a message."""
-        group, waiter = self.group, self._waiter
+        group = self.group
         if group.queue.paused:
             return Demand.NONE
-        # A waiter that was woken is not in `waiters` until it has claimed again.
-        has_left = waiter is not None and (
-            waiter.cancelled or waiter.is_abandoned or not waiter.woken
-        )
-        if self.is_claiming or group.waiters or (self._was_empty and not has_left):
+        if self.is_claiming or group.waiters or self._expects_claim():
             return Demand.IDLE
         return Demand.BUSY if group.leases else Demand.NONE
+
+    def _expects_claim(self) -> bool:
+        """Return whether the caller of the latest claim found nothing, and will claim again."""
+        if (waiter := self._waiter) is not None:
+            return waiter.woken and not (waiter.cancelled or waiter.is_abandoned)
+        since = self._empty_at
+        return since is not None and SystemClock.monotonic() - since < _POLL_TIMEOUT_S
 
     def notice_demand(self) -> None:
         """Wake the groups that wait for capacity which this group may no longer need."""
