@@ -13,7 +13,7 @@ import pytest
 from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask, deliverable_leases
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.host import open_engine
-from embedq.broker.limits import limiter, scope
+from embedq.broker.limits import fair as fair_limiter, limiter, scope
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.ready import SeqSet
 from embedq.broker.refill import refill_index
@@ -148,12 +148,12 @@ def test_scan_of_a_backlog_takes_short_steps_and_little_memory(engine, group, mo
     finally:
         tracemalloc.stop()
     assert sum(steps) == 30_001
-    assert max(steps) <= 2 * limiter._FAIR_SCAN_BATCH
+    assert max(steps) <= 2 * fair_limiter._FAIR_SCAN_BATCH
     assert size < 30 * 30_000
 
 
 def test_claims_do_not_wait_for_a_producer_that_outpaces_the_scan(engine, group, monkeypatch):
-    monkeypatch.setattr(limiter, "_FAIR_SCAN_BATCH", 4)
+    monkeypatch.setattr(fair_limiter, "_FAIR_SCAN_BATCH", 4)
     declare(engine)
     engine.claim(group)
     leases = []
@@ -518,7 +518,7 @@ class Model:
 
 
 def run_model(location, seed, monkeypatch):
-    monkeypatch.setattr(limiter, "_FAIR_SCAN_BATCH", 3)
+    monkeypatch.setattr(fair_limiter, "_FAIR_SCAN_BATCH", 3)
     with closing(Model(location, seed)) as model:
         model.run(250)
 
@@ -544,7 +544,7 @@ FAULTS = {
     "a turn never ends": (scope.Turns, "end", lambda *_: None),
     "a released prefetch uses a turn": (scope.Turns, "restore", lambda *_: None),
     "known keys wait for unknown ones": (scope.FairScope, "first", _first_after_unknown_keys),
-    "incomplete scan": (limiter.FairLimiter, "_is_outpaced", lambda *_: True),
+    "incomplete scan": (fair_limiter.FairLimiter, "_is_outpaced", lambda *_: True),
 }
 
 

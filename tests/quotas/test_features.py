@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import closing
+from itertools import pairwise
 
 import pytest
 
@@ -118,7 +119,7 @@ def test_scheduled_calls_have_their_cost(app):
     app.broker.schedule(every="30s", args=(8,))(app.job())
     times = [at for at, _ in app.run()]
     assert len(times) > 5
-    assert all(later - at >= 60 for at, later in zip(times, times[1:], strict=False))
+    assert all(later - at >= 60 for at, later in pairwise(times))
 
 
 def test_failure_handler_has_its_own_cost(app):

@@ -203,7 +203,7 @@ def test_async_parent_does_not_block_its_child_in_another_queue(broker, has_task
         return 1
 
     async def heartbeat():
-        while has_task:
+        for _ in range(100_000 if has_task else 0):
             await asyncio.sleep(0.01)
 
     @broker.job(queue="parents", quota=quota)

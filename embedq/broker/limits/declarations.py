@@ -9,7 +9,8 @@ import msgspec
 
 from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
-from embedq.broker.limits.limiter import FairLimiter, Limiter
+from embedq.broker.limits.fair import FairLimiter
+from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import DeliveryLimit, QuotaValues, RateDelays, parse_values
 from embedq.broker.limits.quota_changes import ChangeQuota, quota_users
 from embedq.broker.ready import FRESH, Entry

@@ -43,8 +43,9 @@ class Gate:
         self.own = None if limit.own_values == LimitValues() else Meter(limit.own_values)
         self.meters = quotas if self.own is None else [self.own, *quotas]
         self.running: Counter[str | None] = Counter()
-        #: The accounts in which its reservations have delayed others, and its demand at that time.
-        self.delaying: dict[tuple[Meter, str | None], Demand] = {}
+        #: The accounts in which its reservations delay others, and its highest demand meanwhile.
+        self.delaying: set[tuple[Meter, str | None]] = set()
+        self._delaying_demand = Demand.NONE
         #: The meters that have refused the first messages of keys, by key.
         self.refused: dict[str, Meter] = {}
         #: The meter whose limits of all keys have refused a message in the latest search.
@@ -98,9 +99,15 @@ class Gate:
 
     def notice_demand(self) -> None:
         """Let others use the reserved capacity if the group's workers are busy or have stopped."""
-        demand = self.demand()
-        for meter, account in [each for each, was in self.delaying.items() if demand < was]:
-            meter.reconsider_delayed(account, self)
+        if self.demand() < self._delaying_demand:
+            self._delaying_demand = Demand.NONE
+            for meter, account in list(self.delaying):
+                meter.reconsider_delayed(account, self)
+
+    def record_delay(self, meter: Meter, key: str | None) -> None:
+        """Record that the scope's reservation in an account has delayed another message."""
+        self.delaying.add((meter, key))
+        self._delaying_demand = max(self._delaying_demand, self.demand())
 
     def needs_slot(self, meter: Meter, key: str) -> bool:
         """Return whether a refused message waits for the slot of a call with this key."""
@@ -166,11 +173,7 @@ class Gate:
         self._obstacles.pop(seq, None)
         if cost > 1 and self.excess(key, cost):
             return True
-        request = self._requests.get(key) or Request(self, (level, next(_tickets)), cost)
-        if (level, cost) != (request.order[0], request.cost):  # the key has another first message
-            request.order, request.cost = (level, request.order[1]), cost
-            for meter, account in request.reserved:
-                meter.reconsider_delayed(account, self)
+        request = self._request_for(key, cost, level)
         if (refusal := self._refusal(key, request)) is None:
             return True
         meter, account = request.refused_by = refusal
@@ -188,6 +191,16 @@ class Gate:
         elif account is not None:
             self._unreserved.add(key)
         return False
+
+    def _request_for(self, key: str, cost: int, level: int) -> Request:
+        """Return the request of a key's first message. It takes the place of an earlier one."""
+        if (request := self._requests.get(key)) is None:
+            return Request(self, (level, next(_tickets)), cost)
+        if (level, cost) != (request.order[0], request.cost):
+            request.order, request.cost = (level, request.order[1]), cost
+            for meter, account in request.reserved:
+                meter.reconsider_delayed(account, self)
+        return request
 
     def _refusal(self, key: str, request: Request) -> tuple[Meter, str | None] | None:
         """Return an account that refuses a request.

@@ -8,7 +8,7 @@ Concurrency is derived from the group's leases, so a slot is freed however its l
 use sliding windows whose usage is stored in the same commit as the deliveries. A quota is a
 `Meter` that the limiters of several groups share, which are each other's `peers`.
 
-In a group with `fair=True`, the keys take turns instead; see `FairLimiter` and `scope.Turns`.
+In a group with `fair=True`, the keys take turns instead; see `fair`.
 
 The key and the cost of a message can be functions of its body, which only workers can evaluate. If
 the producer did not store them, the message waits here until a worker has; see `keys`.
@@ -21,8 +21,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import count, islice
-from random import Random
+from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
@@ -38,14 +37,9 @@ from embedq.broker.limits.options import (
 )
 from embedq.broker.limits.quotas import window_name
 from embedq.broker.limits.scope import (
-    FIRST_TURN,
     LAST_RANK,
-    POSITION_MASK,
     SEQ_MASK,
-    FairScope,
     Scope,
-    SharedTurnScope,
-    Turns,
     rank_of,
 )
 from embedq.broker.ready import FRESH, Entry, Timeline, WaitingClaim
@@ -62,12 +56,12 @@ _log = logging.getLogger("embedq")
 
 #: Messages that one claim examines before it releases the writer lock.
 _SCAN_BATCH: Final = 256
-_FAIR_SCAN_BATCH: Final = 2048
 #: Waiting messages that `computed_keys` examines.
 _KEY_SEARCH: Final = 10_000
 #: Seconds of real time after which messages share one key if no worker has computed their keys.
 KEY_TIMEOUT_S: Final = 30.0
-#: Seconds of real time for which a group is idle after an empty claim that does not wait.
+#: Seconds for which a group counts as idle after an empty claim that does not wait. They must pass
+#: in real time and on the engine's clock, so that neither kind of pause affects a sandbox.
 _POLL_TIMEOUT_S: Final = 5.0
 
 #: A stored window is named by its scope and its key, which is None for the rate of all keys.
@@ -138,8 +132,8 @@ class Limiter:
         self._computed_keys: dict[int, Computed] = {}  # of messages outside the backlogs
         self._keys_deadline: float | None = None
         self._keys_timed_out = False
-        #: The real time of the latest claim if it found nothing, and its waiter if it has one.
-        self._empty_at: float | None = None
+        #: The two times of the latest claim if it found nothing, and its waiter if it has one.
+        self._empty_at: tuple[float, float] | None = None
         self._waiter: WaitingClaim | None = None
         # The state of the current claim.
         self._is_searching = False
@@ -167,7 +161,8 @@ class Limiter:
             self.should_retry |= self._is_outdated and not order
         finally:
             self._is_searching = self.is_claiming = False
-        self._empty_at, self._waiter = None if order else SystemClock.monotonic(), None
+        self._empty_at = None if order else (SystemClock.monotonic(), self._engine.monotonic())
+        self._waiter = None
         self.notice_demand()
         taken = [(seq, self._index.entries.pop(seq)) for seq in order]
         fresh = [seq for seq, entry in taken if entry is FRESH]
@@ -331,8 +326,11 @@ class Limiter:
         """Return whether the caller of the latest claim found nothing, and will claim again."""
         if (waiter := self._waiter) is not None:
             return waiter.woken and not (waiter.cancelled or waiter.is_abandoned)
-        since = self._empty_at
-        return since is not None and SystemClock.monotonic() - since < _POLL_TIMEOUT_S
+        if self._empty_at is None:
+            return False
+        real, own = self._empty_at
+        elapsed = min(SystemClock.monotonic() - real, self._engine.monotonic() - own)
+        return elapsed < _POLL_TIMEOUT_S
 
     def notice_demand(self) -> None:
         """Wake the groups that wait for capacity which this group may no longer need."""
@@ -713,86 +711,6 @@ class Limiter:
             self._usage += charges
             for _, meter, account, period_ms, _ in charges:
                 meter.window(account).add(self.now + period_ms, account or "", cost)
-
-
-class FairLimiter(Limiter):
-    """Selects the deliveries of a group in which keys take turns.
-
-    Any ready message can have a new key, so a delivery waits until the backlogs hold all ready
-    messages of its priority. That scan can take many claims, each of which asks for a retry. A
-    call whose key a worker must compute takes no turn until then, and delays no other message.
-    """
-
-    #: Whether the latest claim ended before it could deliver a message.
-    _is_scanning = False
-    #: The queue's number of puts when that scan began, and the messages that it has scanned.
-    _puts_before_scan = _scan_total = 0
-
-    def take(
-        self, limit: int, now: int, *, prefetch: bool = False
-    ) -> tuple[list[int], list[tuple[int, Entry]], list[int]]:
-        """Remove up to `limit` messages in the order of their turns."""
-        fresh, others, order = super().take(limit, now, prefetch=prefetch)
-        if not self._is_scanning and self._scanned_rank == LAST_RANK:  # in all priorities
-            for scope in self.scopes.values():
-                if isinstance(scope, FairScope):
-                    scope.forget_idle_keys()
-        return fresh, others, order
-
-    def _begin(self, now: int) -> None:
-        if self._is_scanning and (self.should_retry or self.needs_refill is not None):
-            self._scan_total += self._scanned
-        else:
-            self._puts_before_scan, self._scan_total = self.group.queue.puts, 0
-        self._is_scanning = True
-        super()._begin(now)
-
-    def _create_scopes(self, limits: Iterable[DeliveryLimit]) -> Iterable[Scope]:
-        rng = Random(self._engine.store.epoch)  # noqa: S311 - reproducible in tests
-        numbers, recovered_seq = count(FIRST_TURN), self._index.recovered_seq
-        shared = Turns(numbers, rng, recovered_seq)
-        for limit in limits:
-            quotas = self._quotas_of(limit)
-            if limit.fair:
-                yield FairScope(limit, self, quotas, Turns(numbers, rng, recovered_seq))
-            else:
-                yield SharedTurnScope(limit, self, quotas, shared)
-
-    def _find(self, limit: int, now: int) -> tuple[int, Scope, str] | None:
-        """Return the message whose turn it is, after scanning the whole of its priority."""
-        if self._scanned_rank != LAST_RANK and not self._scan_priority(limit, now):
-            return None
-        self._is_scanning = False
-        best = self._first_in_backlogs()
-        return None if best is None or best[0] > self._end_rank else best
-
-    def _scan_priority(self, limit: int, now: int) -> bool:
-        """Continue the scan, and return whether the claim may deliver the next turn."""
-        while True:
-            best = self._first_in_backlogs() if self._scanned_rank >= 0 else None
-            if best is not None and self._is_priority_scanned(best[0], now):
-                return True
-            if self._scanned >= _FAIR_SCAN_BATCH:
-                self.should_retry = True
-            elif self._scan(limit, now, _FAIR_SCAN_BATCH):
-                continue
-            elif self.needs_refill is None:
-                self._scanned_rank = LAST_RANK
-                return True
-            if best is None or not self._is_outpaced():
-                return False
-            _, scope, key = best
-            return scope.backlogs[key][0] <= self._scanned_rank  # the key keeps its order
-
-    def _is_priority_scanned(self, rank: int, now: int) -> bool:
-        index = self._index
-        has_unloaded = index.delayed.needs_load(now) or index.retries.needs_load(now)
-        return rank | POSITION_MASK <= self._scanned_rank and not has_unloaded
-
-    def _is_outpaced(self) -> bool:
-        """Return whether producers are so fast that the scan may never end."""
-        puts = self.group.queue.puts - self._puts_before_scan
-        return puts > max(_FAIR_SCAN_BATCH, (self._scan_total + self._scanned) // 2)
 
 
 def leases_with_slots(group: GroupState) -> dict[int, Lease]:

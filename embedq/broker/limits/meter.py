@@ -48,11 +48,14 @@ class Member(Protocol):
 
     #: The leased messages of each account.
     running: Counter[str | None]
-    #: The accounts in which its reservations have delayed others, and its demand at that time.
-    delaying: dict[tuple[Meter, str | None], Demand]
+    #: The accounts in which its reservations delay others.
+    delaying: set[tuple[Meter, str | None]]
 
     def demand(self) -> Demand:
         """Return whether workers would start the scope's next message."""
+
+    def record_delay(self, meter: Meter, key: str | None) -> None:
+        """Record that the scope's reservation in an account has delayed another message."""
 
     def reconsider(self, meter: Meter, key: str | None) -> None:
         """Check a refused message again, because an account may have more capacity."""
@@ -245,14 +248,14 @@ class Meter:
             return False
         room = math.inf if rate is None else rate.count - self.used(key)
         free = math.inf if slots is None else slots - self.running[key]
-        if key in self._reservations and free > 0:
-            room, free = self._unreserved(key, request, (room, free), now)
-        return free > 0 and (request.cost <= room or not request.cost)
+        if free <= 0 or request.cost > max(room, 0):
+            return False
+        return key not in self._reservations or self._fits_behind(key, request, (room, free), now)
 
-    def _unreserved(
+    def _fits_behind(
         self, key: str | None, request: Request, capacity: tuple[float, float], now: int
-    ) -> tuple[float, float]:
-        """Subtract the reservations that precede a request from the cost and slots available."""
+    ) -> bool:
+        """Return whether earlier reservations leave enough of the cost and slots available."""
         room, free = capacity
         counted: list[Request] = []
         for other in sorted(self._reservations[key].values(), key=lambda each: each.order):
@@ -263,7 +266,7 @@ class Meter:
             if demand is Demand.NONE or (demand is Demand.BUSY and other.cost <= request.cost):
                 continue
             keeps_slot = demand is Demand.IDLE
-            if other.cost <= max(room, 0) and free > 0:
+            if other.cost <= max(room, 0):
                 slot_lapses, cost_lapses = self._lapse_times(key, other, now)
                 if cost_lapses <= now:
                     other.patience_ms = min(2 * other.patience_ms, _MAX_PATIENCE_MS)
@@ -271,12 +274,12 @@ class Meter:
                     continue
                 keeps_slot &= now < slot_lapses
             room, free = room - other.cost, free - keeps_slot
-            if free <= 0 or request.cost > max(room, 0):
-                for each in (*counted, other):
-                    each.member.delaying[self, key] = each.member.demand()
-                break
             counted.append(other)
-        return room, free
+            if free <= 0 or request.cost > max(room, 0):
+                for each in counted:
+                    each.member.record_delay(self, key)
+                return False
+        return True
 
     def _lapse_times(self, key: str | None, request: Request, now: int) -> tuple[int, int]:
         """Start the timers of a reservation that could be used, and return when they end."""
@@ -300,7 +303,8 @@ class Meter:
 
     def reconsider_delayed(self, key: str | None, reserving: Member) -> None:
         """Let the other members check the messages that a member's reservation has delayed."""
-        if reserving.delaying.pop((self, key), None) is not None:
+        if (self, key) in reserving.delaying:
+            reserving.delaying.remove((self, key))
             for member in self.members:
                 if member is not reserving:
                     member.reconsider(self, key)
