@@ -102,6 +102,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         kwargs: The keyword arguments, as JSON values.
         attempts: The number of attempts that have started. A suspension does not end an attempt.
         snoozes: How often the job or one of its steps has raised `Snooze`.
+        quota: The name of a quota that is delaying the job, or None. Lists do not set it.
         priority: The priority from 0 to 9.
         headers: The message headers.
         enqueued_at: When the job was enqueued.
@@ -116,7 +117,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         error: The `type`, `message` and `traceback` of the latest error, until the job succeeds.
             It is then None unless the result could not be stored. The traceback of a failed child
             is in `traceback`, not in `message`.
-        reason: Why a failed job was dead-lettered.
+        reason: Why a failed job was dead-lettered, such as "rejected: not a PDF".
         duration_s: How long the last attempt of a finished job ran. A workflow instead lasts from
             the first run that stores a step or wait, including its waits and retries; a redrive or
             `continue_as` starts it again. None if a job that is not a workflow was cancelled while
@@ -128,6 +129,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
         waiting_for: The last of `waits`, or None.
         parent_id: The id of the job that gathers this one, or None.
         children: The `total`, `succeeded` and `failed` children of all its gathers, or None.
+            `failed` includes those that were cancelled.
         signals: The `name`, `sent_at` and JSON `value` of the latest 20 signals, oldest first.
             Lists omit them.
         waits: The `name`, `kind`, `started_at`, `deadline`, `children`, `signals` and `error` of
@@ -167,6 +169,7 @@ class JobStatus(Serializable, msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     original_id: str = ""
     snoozes: int = 0
+    quota: str | None = None
 
     def __post_init__(self) -> None:
         if not self.original_id:  # the call is in an outbox, or 0.5.0 wrote this stored data
@@ -215,6 +218,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         kwargs=call.kwargs,
         attempts=record.attempts,
         snoozes=record.snoozes,
+        quota=record.quota,
         priority=record.priority,
         headers=headers,
         enqueued_at=to_datetime(record.enqueued),
