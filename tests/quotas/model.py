@@ -220,7 +220,8 @@ class Model:
         for status in self.engine.admin.quota_list(QuotaQuery()):
             running = sum(status.name in self.owners(each) for each in self.running.values())
             recorded = self.used((status.name, None)), running
-            assert (status.used, status.running) == recorded, "the status is wrong"
+            assert (status.used, status.running) == recorded, f"the status is wrong: {status}"
+            assert status.waiting >= 0
 
     def drain(self):
         """Check that every call starts, once all workers are running."""

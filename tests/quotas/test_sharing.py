@@ -7,6 +7,7 @@ from embedq.broker.core import StoreOnlyTask
 from embedq.broker.jobs.suspension import report_waiting
 from embedq.broker.lease_recovery import expect_sessions
 from embedq.broker.limits.options import COST_HEADER, JOB_HEADER, KEY_HEADER, parse_limits
+from embedq.broker.limits.quota_status import QuotaQuery
 from embedq.broker.refill import rebuild_index
 from embedq.broker.state import WaitingRun
 from embedq.errors import StorageError
@@ -161,6 +162,15 @@ def test_recovered_lease_keeps_its_slot_after_a_failed_commit(path, clock):
         assert second.claim(other) == []
         rebuild_index(second, holder)
         assert second.claim(other) == []
+
+
+def test_status_counts_a_running_call_whose_key_is_unknown(engine):
+    group = engine.group(engine.queue("jobs"))
+    engine.put(group.queue, b"")
+    engine.claim(group)
+    engine.admin.set_limits("jobs", "default", parse_limits(quotas="q", computed_key=True))
+    (status,) = engine.admin.quota_list(QuotaQuery("q"))
+    assert status.running == 1
 
 
 @pytest.mark.parametrize("limit", ["concurrency", "concurrency_per_key"])

@@ -138,13 +138,13 @@ class Gate:
         for meter in self.meters:
             meter.count_running(key, amount)
 
-    def set_uncertain(self, *, is_uncertain: bool) -> None:
-        """Tell the quotas whether the scope has a leased message whose key is unknown."""
+    def set_uncertain(self, leases: int) -> None:
+        """Tell the quotas how many leased messages of the scope have an unknown key."""
         for meter in self.meters:
-            if meter.name and is_uncertain:
-                meter.uncertain.add(self)
+            if meter.name and leases:
+                meter.uncertain[self] = leases
             else:
-                meter.uncertain.discard(self)
+                meter.uncertain.pop(self, None)
 
     def has_rate(self, key: str) -> bool:
         """Return whether a rate counts the messages of a key."""

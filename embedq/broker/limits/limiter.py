@@ -538,8 +538,9 @@ class Limiter:
                 self._request_keys()
             else:
                 self._count_running(seq, scope, key)
+        uncertain = Counter(self._uncounted.values())
         for scope in self.scopes.values():
-            scope.set_uncertain(is_uncertain=scope in self._uncounted.values())
+            scope.set_uncertain(uncertain[scope])
 
     def _rebuild(self, now: int) -> None:
         for scope in self.scopes.values():

@@ -131,8 +131,8 @@ class Meter:
         self.running: Counter[str | None] = Counter()
         #: When the hold of an account ends.
         self.holds: dict[str | None, int] = {}
-        #: The members that have a leased message whose key is unknown.
-        self.uncertain: set[Member] = set()
+        #: The leased messages whose keys are unknown, by member. `running` does not include them.
+        self.uncertain: Counter[Member] = Counter()
         self._reservations: dict[str | None, dict[Member, Request]] = {}
         self.configure(values, {})
 
@@ -159,7 +159,7 @@ class Meter:
     def reset_members(self) -> None:
         """Count the members' leases again, and let them check their refused messages."""
         self.running = sum((member.running for member in self.members), Counter())
-        self.uncertain.intersection_update(self.members)
+        self.uncertain = Counter({k: n for k, n in self.uncertain.items() if k in self.members})
         self._reservations = {}
         for member in self.members:
             member.reconsider_all()

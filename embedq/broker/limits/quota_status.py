@@ -172,7 +172,7 @@ def _waiting(meter: Meter, limiters: Sequence[Limiter]) -> Counter[str | None]:
                 total += group.waiting - group.index.count_delayed() - group.count_suspended()
             else:
                 total += sum(map(scope.count_waiting, scope.backlogs))
-        counts[None] += min(total, group.waiting)
+        counts[None] += max(0, min(total, group.waiting))  # inexact until a recount after a crash
     return counts
 
 
@@ -187,9 +187,10 @@ def _status(
 
     def fields(key: str | None) -> dict[str, Any]:
         until = meter.holds.get(key)
+        without_key = meter.uncertain.total() if key is None else 0
         return quota.values(key, query.declared) | {
             "used": meter.used(key),
-            "running": meter.running[key],
+            "running": meter.running[key] + without_key,
             "waiting": waiting[key],
             "held_until": None if until is None else from_ms(until + clock_offset),
             "overridden": sorted(quota.overrides.get(key, ())),
