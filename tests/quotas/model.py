@@ -111,7 +111,9 @@ class Model:
     def declare(self, group):
         limits = []
         for job in JOBS:
-            quotas = self.quotas_of[group, job] = self.random.choice(("u", "u", "v", "uv"))
+            without = [""] * 2 if self.values[group, job]["rate"] else []
+            quotas = self.random.choice(("u", "u", "v", "uv", *without))
+            self.quotas_of[group, job] = quotas
             limits += parse_limits(
                 **encoded(self.values[group, job]),
                 scope=(JOB_HEADER, job),
