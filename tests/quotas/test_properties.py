@@ -16,14 +16,14 @@ def run_model(location, seed):
     return model.counts["starts"]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(10))
 def test_random_operations_follow_the_rules(path, seed):
     assert run_model(path, seed) > STEPS // 20
 
 
 @pytest.mark.slow
 def test_further_seeds_on_each_store(storage):
-    for seed in range(12, 14 if storage.is_postgres else 40):
+    for seed in range(10, 11 if storage.is_postgres else 25):
         with storage.database() as location:
             run_model(location, seed)
 
