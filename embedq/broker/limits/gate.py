@@ -43,6 +43,9 @@ class Gate:
         self.own = None if limit.own_values == LimitValues() else Meter(limit.own_values)
         self.meters = quotas if self.own is None else [self.own, *quotas]
         self.running: Counter[str | None] = Counter()
+        #: The accounts in which its reservations delay others, and its highest demand meanwhile.
+        self.delaying: set[tuple[Meter, str | None]] = set()
+        self._delaying_demand = Demand.NONE
         #: The meters that have refused the first messages of keys, by key.
         self.refused: dict[str, Meter] = {}
         #: The meter whose limits of all keys have refused a message in the latest search.
@@ -50,8 +53,8 @@ class Gate:
         #: Whether that message is a crash suspect, which all others must wait for.
         self.suspect_waits = False
         self._refused_suspect: tuple[str, Meter] | None = None  # by the limits of its key
-        #: The keys of the refused messages that cost more than others may, by seq.
-        self._expensive: dict[int, str] = {}
+        #: The keys of the refused messages that can delay others, by seq.
+        self._obstacles: dict[int, str] = {}
         self._requests: dict[str, Request] = {}
         #: The keys that were refused outside a claim, and therefore have no reservation.
         self._unreserved: set[str] = set()
@@ -87,22 +90,45 @@ class Gate:
         if key is None:
             if self.refused_by is meter:
                 self.owner.wake()
-        elif key in self.refused or (self._refused_suspect or ("",))[0] == key:
+        elif key in self.refused or self._is_behind_suspect(key):
             self.update(key)
             self.owner.wake()
+
+    def _is_behind_suspect(self, key: str) -> bool:
+        return self._refused_suspect is not None and self._refused_suspect[0] == key
+
+    def notice_demand(self) -> None:
+        """Let others use the reserved capacity if the group's workers are busy or have stopped."""
+        if self.demand() < self._delaying_demand:
+            self._delaying_demand = Demand.NONE
+            for meter, account in list(self.delaying):
+                meter.reconsider_delayed(account, self)
+
+    def record_delay(self, meter: Meter, key: str | None) -> None:
+        """Record that the scope's reservation in an account has delayed another message."""
+        self.delaying.add((meter, key))
+        self._delaying_demand = max(self._delaying_demand, self.demand())
+
+    def needs_slot(self, meter: Meter, key: str) -> bool:
+        """Return whether a refused message waits for the slot of a call with this key."""
+        if self.refused_by is meter and not meter.has_slot(None):
+            return True
+        return self.refused.get(key) is meter and not meter.has_slot(key)
 
     def reconsider_all(self) -> None:
         """Check all refused messages again, and forget their reservations."""
         for key in list(self._requests):
             self.withdraw(key)
+        self.delaying.clear()
         for key in list(self.refused):
             self.update(key)
         self.owner.wake()
 
     def notice_removed(self, seqs: set[int]) -> None:
-        """Reconsider the keys whose expensive first messages were removed."""
-        for seq in self._expensive.keys() & seqs:
-            self.update(self._expensive.pop(seq))
+        """Reconsider the keys whose refused first messages were removed."""
+        for seq in self._obstacles.keys() & seqs:
+            self.withdraw(key := self._obstacles.pop(seq))
+            self.update(key)
             self.owner.wake()
 
     def count_running(self, key: str, amount: int) -> None:
@@ -112,13 +138,13 @@ class Gate:
         for meter in self.meters:
             meter.count_running(key, amount)
 
-    def set_uncertain(self, *, is_uncertain: bool) -> None:
-        """Tell the quotas whether the scope has a leased message whose key is unknown."""
+    def set_uncertain(self, leases: int) -> None:
+        """Tell the quotas how many leased messages of the scope have an unknown key."""
         for meter in self.meters:
-            if meter.name and is_uncertain:
-                meter.uncertain.add(self)
+            if meter.name and leases:
+                meter.uncertain[self] = leases
             else:
-                meter.uncertain.discard(self)
+                meter.uncertain.pop(self, None)
 
     def has_rate(self, key: str) -> bool:
         """Return whether a rate counts the messages of a key."""
@@ -144,20 +170,19 @@ class Gate:
         if self._refused_suspect is not None and self._refused_suspect[0] == key:
             self.refused[key] = self._refused_suspect[1]
             return False
+        self._obstacles.pop(seq, None)
         if cost > 1 and self.excess(key, cost):
             return True
-        request = self._requests.get(key) or Request(self, (level, next(_tickets)), cost)
-        request.order, request.cost = (level, request.order[1]), cost
+        request = self._request_for(key, cost, level)
         if (refusal := self._refusal(key, request)) is None:
-            self._expensive.pop(seq, None)
             return True
         meter, account = request.refused_by = refusal
         if account is None:
             self.refused_by = meter
         else:
             self.refused[key] = meter
-        if cost > 1:
-            self._expensive[seq] = key
+        if cost > 1 or self.limit.quotas:
+            self._obstacles[seq] = key
         if not self.limit.quotas:
             return False
         if self.owner.is_claiming:
@@ -166,6 +191,16 @@ class Gate:
         elif account is not None:
             self._unreserved.add(key)
         return False
+
+    def _request_for(self, key: str, cost: int, level: int) -> Request:
+        """Return the request of a key's first message. It takes the place of an earlier one."""
+        if (request := self._requests.get(key)) is None:
+            return Request(self, (level, next(_tickets)), cost)
+        if (level, cost) != (request.order[0], request.cost):
+            request.order, request.cost = (level, request.order[1]), cost
+            for meter, account in request.reserved:
+                meter.reconsider_delayed(account, self)
+        return request
 
     def _refusal(self, key: str, request: Request) -> tuple[Meter, str | None] | None:
         """Return an account that refuses a request.
@@ -201,7 +236,7 @@ class Gate:
 
     def next_expiries(self) -> Iterator[int]:
         """Yield times at which the meters may admit a message that they refuse now."""
-        cost = 1 if self.limit.computed_cost else self.limit.cost
+        cost = 0 if self.limit.computed_cost else self.limit.cost
         full = [meter for meter in self.meters if not meter.has_room(None, cost)]
         windows = [meter.total for meter in full] or [meter.per_key for meter in self.meters]
         if self.refused_by is not None:

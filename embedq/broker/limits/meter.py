@@ -5,7 +5,9 @@ access requires the writer lock. Times are monotonic milliseconds.
 
 Several scopes can share a meter. So that none of them is starved, a scope whose next message is
 refused reserves its cost and a slot, and later messages of other scopes can use only the rest. A
-reservation that the account could satisfy lapses if it is not used.
+reservation that the account could satisfy lapses if it is not used. After the first lapse, a
+reserved cost is kept for a further period, so that a message can collect the capacity of several
+busy quotas.
 """
 
 from __future__ import annotations
@@ -46,9 +48,14 @@ class Member(Protocol):
 
     #: The leased messages of each account.
     running: Counter[str | None]
+    #: The accounts in which its reservations delay others.
+    delaying: set[tuple[Meter, str | None]]
 
     def demand(self) -> Demand:
         """Return whether workers would start the scope's next message."""
+
+    def record_delay(self, meter: Meter, key: str | None) -> None:
+        """Record that the scope's reservation in an account has delayed another message."""
 
     def reconsider(self, meter: Meter, key: str | None) -> None:
         """Check a refused message again, because an account may have more capacity."""
@@ -70,8 +77,9 @@ class Request:
         self.patience_ms = _FIRST_PATIENCE_MS
         #: The account that refused it last.
         self.refused_by: tuple[Meter, str | None] | None = None
-        #: The accounts in which it has a reservation, and when that lapses.
-        self.reserved: dict[tuple[Meter, str | None], float] = {}
+        #: The accounts in which it has a reservation, and when its slot and its cost lapse. That
+        #: is None until the account could satisfy the reservation.
+        self.reserved: dict[tuple[Meter, str | None], tuple[int, int] | None] = {}
 
 
 class Window:
@@ -123,8 +131,8 @@ class Meter:
         self.running: Counter[str | None] = Counter()
         #: When the hold of an account ends.
         self.holds: dict[str | None, int] = {}
-        #: The members that have a leased message whose key is unknown.
-        self.uncertain: set[Member] = set()
+        #: The leased messages whose keys are unknown, by member. `running` does not include them.
+        self.uncertain: Counter[Member] = Counter()
         self._reservations: dict[str | None, dict[Member, Request]] = {}
         self.configure(values, {})
 
@@ -151,7 +159,7 @@ class Meter:
     def reset_members(self) -> None:
         """Count the members' leases again, and let them check their refused messages."""
         self.running = sum((member.running for member in self.members), Counter())
-        self.uncertain.intersection_update(self.members)
+        self.uncertain = Counter({k: n for k, n in self.uncertain.items() if k in self.members})
         self._reservations = {}
         for member in self.members:
             member.reconsider_all()
@@ -240,15 +248,16 @@ class Meter:
             return False
         room = math.inf if rate is None else rate.count - self.used(key)
         free = math.inf if slots is None else slots - self.running[key]
-        if key in self._reservations and free > 0:
-            room, free = self._unreserved(key, request, (room, free), now)
-        return free > 0 and (request.cost <= room or not request.cost)
+        if free <= 0 or request.cost > max(room, 0):
+            return False
+        return key not in self._reservations or self._fits_behind(key, request, (room, free), now)
 
-    def _unreserved(
+    def _fits_behind(
         self, key: str | None, request: Request, capacity: tuple[float, float], now: int
-    ) -> tuple[float, float]:
-        """Subtract the reservations that precede a request from the cost and slots available."""
+    ) -> bool:
+        """Return whether earlier reservations leave enough of the cost and slots available."""
         room, free = capacity
+        counted: list[Request] = []
         for other in sorted(self._reservations[key].values(), key=lambda each: each.order):
             if other.order >= request.order:
                 break
@@ -256,42 +265,56 @@ class Meter:
             # A busy group loses nothing to a message that needs as much as its own.
             if demand is Demand.NONE or (demand is Demand.BUSY and other.cost <= request.cost):
                 continue
-            if other.cost <= max(room, 0) and free > 0 and self._has_lapsed(key, other, now):
-                continue
-            room, free = room - other.cost, free - (demand is Demand.IDLE)
-        return room, free
+            keeps_slot = demand is Demand.IDLE
+            if other.cost <= max(room, 0):
+                slot_lapses, cost_lapses = self._lapse_times(key, other, now)
+                if cost_lapses <= now:
+                    other.patience_ms = min(2 * other.patience_ms, _MAX_PATIENCE_MS)
+                    self.cancel(key, other)
+                    continue
+                keeps_slot &= now < slot_lapses
+            room, free = room - other.cost, free - keeps_slot
+            counted.append(other)
+            if free <= 0 or request.cost > max(room, 0):
+                for each in counted:
+                    each.member.record_delay(self, key)
+                return False
+        return True
 
-    def _has_lapsed(self, key: str | None, request: Request, now: int) -> bool:
-        """Start the timer of a reservation that could be used, or remove it if that has ended."""
-        lapses_at = request.reserved[self, key]
-        if lapses_at == math.inf:
-            request.reserved[self, key] = now + request.patience_ms
-            self.window(key).add(now + request.patience_ms, key or "", 0)
-        elif lapses_at <= now:
-            request.patience_ms = min(2 * request.patience_ms, _MAX_PATIENCE_MS)
-            self._remove(key, request)
-        return lapses_at <= now
+    def _lapse_times(self, key: str | None, request: Request, now: int) -> tuple[int, int]:
+        """Start the timers of a reservation that could be used, and return when they end."""
+        if (times := request.reserved[self, key]) is None:
+            rate, at = self.allowance(key).rate, now + request.patience_ms
+            has_lapsed = request.patience_ms > _FIRST_PATIENCE_MS
+            extension = rate.period_ms if rate and has_lapsed and request.cost else 0
+            times = request.reserved[self, key] = at, at + extension
+            for each in set(times):
+                self.window(key).add(each, key or "", 0)
+        return times
 
     def reserve(self, key: str | None, request: Request) -> None:
         """Reserve capacity for a refused message. A member has one reservation in an account."""
         if len(self.members) > 1:
             previous = self._reservations.get(key, {}).get(request.member)
             if previous is not None and previous is not request:
-                self._remove(key, previous)
+                self.cancel(key, previous)
             self._reservations.setdefault(key, {})[request.member] = request
-            request.reserved[self, key] = math.inf
+            request.reserved[self, key] = None
+
+    def reconsider_delayed(self, key: str | None, reserving: Member) -> None:
+        """Let the other members check the messages that a member's reservation has delayed."""
+        if (self, key) in reserving.delaying:
+            reserving.delaying.remove((self, key))
+            for member in self.members:
+                if member is not reserving:
+                    member.reconsider(self, key)
 
     def cancel(self, key: str | None, request: Request) -> None:
         """Remove a reservation, and let the other members use its capacity."""
-        self._remove(key, request)
-        for member in self.members:
-            if member is not request.member:
-                member.reconsider(self, key)
-
-    def _remove(self, key: str | None, request: Request) -> None:
         del request.reserved[self, key]
         reservations = self._reservations.get(key, {})
         if reservations.get(request.member) is request:
             del reservations[request.member]
             if not reservations:
                 del self._reservations[key]
+            self.reconsider_delayed(key, request.member)
