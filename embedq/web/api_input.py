@@ -14,7 +14,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import InvalidPayload, short_repr
+from embedq.errors import InvalidPayload, LimitExceeded, short_repr
 from embedq.jobs.encoding.codec import Call
 from embedq.jobs.job import AnyJob
 from embedq.jobs.unique_keys import key_digest
@@ -28,8 +28,8 @@ IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 REQUEST_HEADER: Final = "embedq-request"
 #: The message headers that embedq, its listeners, its Django backend and OpenTelemetry interpret.
 _RESERVED: Final = re.compile(
-    "(?i)(embedq|django|tmq)-.*|limit-key|outbox-id|redriven-from|replayed-from|wire-id|zbus"
-    "|traceparent|tracestate|baggage"
+    "(?i)(embedq|django|tmq)-.*|limit-key|limit-cost|outbox-id|redriven-from|replayed-from|wire-id"
+    "|zbus|traceparent|tracestate|baggage"
 )
 #: PHP encodes an empty object as [].
 _EmptyArray = tuple[()]
@@ -179,7 +179,9 @@ def checked_put_options(job: AnyJob, call: Call) -> Mapping[str, Any]:
         if named and named[1] in call.kwargs:
             field = f"kwargs.{named[1]}"
         raise Problem(422, detail, field) from None
+    except LimitExceeded as error:
+        raise Problem(422, str(error.args[0]), "args") from None
     except Exception:
         logging.getLogger("embedq.web").exception("job %r has rejected its arguments", job.name)
-        detail = "a validator or the limit_key function has failed; check the arguments"
+        detail = "a validator, or the limit_key or cost function, has failed; check the arguments"
         raise Problem(422, detail, "args") from None

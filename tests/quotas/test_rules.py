@@ -145,7 +145,7 @@ def test_worker_computes_the_cost_of_a_named_call(app):
     app.sandbox.advance("1h")
     assert app.times("job") == [0, 60, 60]
     assert {each.detail for each in queue.dead.list()} == {
-        "the cost of 11 exceeds the whole rate of quota 'vendor', which is 10/60s",
+        "the cost of 11 exceeds the whole rate of quota 'vendor', which is 10/m",
         "the cost function has failed, and the worker has logged its error",
     }
 

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple, Protocol
 from embedq.broker.limits.options import LimitValues, Rate
 
 #: The time after which an unused reservation lapses. It doubles with each lapse.
-_FIRST_PATIENCE_MS: Final = 250
-_MAX_PATIENCE_MS: Final = 64_000
+_FIRST_TIMEOUT_MS: Final = 250
+_MAX_TIMEOUT_MS: Final = 64_000
 
 
 class Allowance(NamedTuple):
@@ -67,14 +67,14 @@ class Member(Protocol):
 class Request:
     """The next message of one key of a scope, which asks the meters for capacity."""
 
-    __slots__ = ("cost", "member", "order", "patience_ms", "refused_by", "reserved")
+    __slots__ = ("cost", "member", "order", "refused_by", "reserved", "timeout_ms")
 
     def __init__(self, member: Member, order: tuple[int, int], cost: int) -> None:
         self.member = member
         #: Its priority and the time of its first refusal. Lower values have precedence.
         self.order = order
         self.cost = cost
-        self.patience_ms = _FIRST_PATIENCE_MS
+        self.timeout_ms = _FIRST_TIMEOUT_MS
         #: The account that refused it last.
         self.refused_by: tuple[Meter, str | None] | None = None
         #: The accounts in which it has a reservation, and when its slot and its cost lapse. That
@@ -269,7 +269,7 @@ class Meter:
             if other.cost <= max(room, 0):
                 slot_lapses, cost_lapses = self._lapse_times(key, other, now)
                 if cost_lapses <= now:
-                    other.patience_ms = min(2 * other.patience_ms, _MAX_PATIENCE_MS)
+                    other.timeout_ms = min(2 * other.timeout_ms, _MAX_TIMEOUT_MS)
                     self.cancel(key, other)
                     continue
                 keeps_slot &= now < slot_lapses
@@ -284,8 +284,8 @@ class Meter:
     def _lapse_times(self, key: str | None, request: Request, now: int) -> tuple[int, int]:
         """Start the timers of a reservation that could be used, and return when they end."""
         if (times := request.reserved[self, key]) is None:
-            rate, at = self.allowance(key).rate, now + request.patience_ms
-            has_lapsed = request.patience_ms > _FIRST_PATIENCE_MS
+            rate, at = self.allowance(key).rate, now + request.timeout_ms
+            has_lapsed = request.timeout_ms > _FIRST_TIMEOUT_MS
             extension = rate.period_ms if rate and has_lapsed and request.cost else 0
             times = request.reserved[self, key] = at, at + extension
             for each in set(times):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from embedq.access.observer import NO_RESPONSE
 from embedq.access.view import StoreView, View
 from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
-from embedq.broker.limits.options import Rate
 from embedq.broker.limits.refusals import Refusal
 from embedq.broker.stalls import START_HINT
 from embedq.errors import short_repr
@@ -218,7 +217,7 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
     if blocker.quota is not None:
         return _quota_clause(blocker.quota)
     until, holder = Time(blocker.until or 0), OtherJob(*blocker.holder or (0, ""))
-    limit = _rate(blocker.limit) if isinstance(blocker.limit, Rate) else blocker.limit
+    limit = blocker.limit
     retry = "the retry"
     if record.cleanup is not None:
         retry = "the job's cancellation with cleanup"
@@ -253,7 +252,7 @@ def _clause(blocker: Blocker, record: JobRecord) -> Parts:
 def _quota_clause(refusal: Refusal) -> Parts:
     quota, until = f"quota {refusal.quota!r}", Time(refusal.until or 0)
     for_key = " for the job's key" if refusal.is_per_key else ""
-    limit = _rate(refusal.limit) if isinstance(refusal.limit, Rate) else refusal.limit
+    limit = refusal.limit
     clauses: dict[str, Parts] = {
         "hold": [f"{quota} is on hold{for_key} until ", until],
         "rate": [f"{quota} has reached its rate of {limit}{for_key} until ", until],
@@ -294,12 +293,3 @@ def _wait_clause(wait: WaitRecord, *, has_snoozed: bool) -> Parts:
         children = "its child" if wait.total == 1 else f"{unfinished:,} of {wait.total:,} children"
         text = f"the job waits for {children} in gather {name}"
     return [text] if wait.deadline is None else [f"{text}, at most until ", Time(wait.deadline)]
-
-
-def _rate(rate: Rate) -> str:
-    for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
-        if rate.period_ms % size == 0:
-            return (
-                f"{rate.count:,}/{'' if rate.period_ms == size else rate.period_ms // size}{unit}"
-            )
-    return str(rate)
