@@ -213,9 +213,10 @@ def test_declared_job_converts_its_arguments_and_keeps_its_options(broker, api):
 def test_caller_can_neither_choose_a_cost_nor_exceed_the_whole_rate(broker, api):
     vendor = broker.quota("vendor", rate="10/d")
     broker.job(lambda size: None, name="shop.embed", quota=vendor, cost=lambda size: size)
-    assert_problem(api.enqueue("shop.embed", args=[9], headers={"limit-cost": "0"}), 422)
+    response = api.enqueue("shop.embed", args=[9], headers={"limit-cost": "0"})
+    assert_problem(response, 422, "headers")
     response = api.enqueue("shop.embed", args=[11])
-    assert_problem(response, 422)
+    assert_problem(response, 422, "args")
     assert "exceeds the whole rate of quota 'vendor', which is 10/d" in response.json()["detail"]
     assert stored_jobs(broker) == 0
 
