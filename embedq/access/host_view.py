@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.monitoring.streams import StreamStatus
     from embedq.ids import MessageIds
+    from embedq.storage.read.batches import BatchPage
     from embedq.storage.read.job_logs import AttemptLines
     from embedq.storage.read.job_scan import JobFilter, ScanResult
     from embedq.storage.read.jobs import JobRecord, ScheduleRecord
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.storage.read.timeline import TimelineRecord
-    from embedq.storage.read.workflows import ChildPage
 else:
     stored_stats = lazy_module("embedq.access.stored_stats", globals())
     letters = lazy_module("embedq.broker.dead_letters", globals())
@@ -150,7 +150,7 @@ class HostView:
         """Return the stored log records of a job, by attempt."""
         return self._admin.job_logs(seq)
 
-    def job_batch_results(self, seq: int, start: int) -> ChildPage | None:
+    def job_batch_results(self, seq: int, start: int) -> BatchPage | None:
         """Return the results of a batch from position `start` on, or None if it was deleted."""
         return self._admin.job_batch_results(seq, start)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, Protocol
 from urllib.parse import quote, quote_plus
@@ -207,6 +207,14 @@ class Redactor:
             signals=[hide._signal(each) for each in record.signals],  # noqa: SLF001
             warnings={hide.text(text): value for text, value in record.warnings.items()},
         )
+
+    def call_result(self, data: bytes, read_call: Callable[[], JobRecord | None]) -> bytes:
+        """Redact the result of a call, which is read only if it can have secret arguments."""
+        if not self._names:
+            return self._result(data) if self else data
+        if (call := read_call()) is None:  # it has expired, so its secret values are not known
+            return _encode(HIDDEN)
+        return self.for_body(call.body)._result(data)  # noqa: SLF001
 
     def _wait(self, wait: WaitRecord) -> WaitRecord:
         return replace(

@@ -1,39 +1,106 @@
-"""Read the results of a batch that has succeeded."""
+"""Read the results of a batch that has succeeded, as values or for display."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from embedq.broker.jobs.batch_calls import BatchBody
+from embedq.errors import InvalidPayload, JobNotFound
 from embedq.jobs.encoding.results import decode_result
 from embedq.jobs.encoding.values import ValueCodec
+from embedq.names import BATCH_QUEUE
 from embedq.storage.read.jobs import JobRecord
+from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 if TYPE_CHECKING:
     from embedq.access.view import View
+    from embedq.broker.redactor import Redactor
+
+
+class _StoredResult(NamedTuple):
+    """The result of one call of a batch."""
+
+    job: str
+    seq: int
+    data: bytes
+
+
+def job_names(record: JobRecord) -> list[str]:
+    """Return the names of the jobs that a batch calls, or the name of any other job."""
+    if record.queue != BATCH_QUEUE:
+        return [record.name]
+    try:
+        return list(_body(record).kwargs.calls)
+    except ValueError:  # any producer can put a malformed body
+        return [record.name]
 
 
 def read_results(
     view: View, record: JobRecord, codec_for: Callable[[str], ValueCodec]
-) -> list[Any] | None:
-    """Return the results in the order of the calls, or None if the batch has just expired."""
-    body = msgspec.json.decode(record.body or b"", type=BatchBody)
-    names = list(body.kwargs.calls)
-    codecs = [codec_for(name) for name in names]
-    total = sum(body.kwargs.calls.values())
+) -> list[Any]:
+    """Return the results in the order of the calls. Raises JobNotFound or InvalidPayload."""
+    codecs = {name: codec_for(name) for name in job_names(record)}
     values: list[Any] = []
-    while len(values) < total:
-        if (page := view.job_batch_results(record.seq, len(values))) is None:
-            return None
-        for position, data in enumerate(page.results, len(values)):
-            job = body.job_at(position)
-            what = f"the result of job {names[job]!r} at index {position} of its batch"
-            values.append(decode_result(codecs[job], data, what, partial(_omit, what)))
+    for position, (job, _, data) in enumerate(_stored_results(view, record)):
+        what = f"the result of job {job!r} at index {position} of its batch"
+        values.append(decode_result(codecs[job], data, what, partial(_omit, what)))
     return values
+
+
+def with_batch_results(
+    view: View, record: JobRecord, redactor: Redactor | None = None
+) -> JobRecord:
+    """Return a successful batch with the JSON list of its results. Any other job is unchanged."""
+    if record.queue != BATCH_QUEUE or record.result is None:
+        return record
+    try:
+        stored = _stored_results(view, record)
+    except InvalidPayload:
+        return replace(record, result=None)  # like any other damaged result
+    if any(is_unstored(each.data) for each in stored):
+        return replace(record, result=unstored(""))
+    results = [plain_json(each.data) for each in stored]
+    if redactor:
+        results = [
+            redactor.call_result(data, partial(view.job_get, each.seq))
+            for data, each in zip(results, stored, strict=True)
+        ]
+    return replace(record, result=b"[%b]" % b",".join(results))
+
+
+def shown_job(view: View, record: JobRecord, redactor: Redactor) -> JobRecord:
+    """Return a redacted job, with the results of its calls if it is a batch."""
+    shown = redactor.job(record)
+    if record.queue != BATCH_QUEUE:
+        return shown
+    return replace(shown, result=with_batch_results(view, record, redactor).result)
+
+
+def _stored_results(view: View, record: JobRecord) -> list[_StoredResult]:
+    body = _body(record)
+    names = list(body.kwargs.calls)
+    total = sum(body.kwargs.calls.values())
+    stored: list[_StoredResult] = []
+    while len(stored) < total:
+        if (page := view.job_batch_results(record.seq, len(stored))) is None:
+            batch_id = view.ids.encode(record.seq)
+            raise JobNotFound(
+                f"job {batch_id} does not exist: its result has expired or the job was purged",
+                hint="increase the result_ttl of the batch's calls to keep results longer",
+                id=batch_id,
+            )
+        for seq, data in zip(page.seqs, page.results, strict=True):
+            stored.append(_StoredResult(names[body.job_at(len(stored))], seq, data))
+    return stored
+
+
+def _body(record: JobRecord) -> BatchBody:
+    return msgspec.json.decode(record.body or b"", type=BatchBody)
 
 
 def _omit(what: str, _problem: str) -> str:

@@ -580,8 +580,7 @@ class JobHandle(Serializable, Generic[R]):
     def _batch_results(self, record: JobRecord) -> list[Any]:
         from embedq.jobs.batch_results import read_results  # noqa: PLC0415  # lazy import
 
-        view = self._broker.holder.view
-        return existing(read_results(view, record, self._codec_for), self.id)
+        return read_results(self._broker.holder.view, record, self._codec_for)
 
     @classmethod
     def _json_types(cls) -> dict[str, Any]:

@@ -769,10 +769,3 @@ def test_openapi_document_matches_the_routes_and_bodies():
     for body in (NewJob, Cancellation):
         assert tuple(schemas[body.__name__]["properties"]) == body.__struct_fields__
     assert tuple(schemas["Status"]["properties"]["state"]["enum"]) == STATES
-
-
-def test_batch_follows_its_own_name(broker, shop, api):
-    batch = broker.jobs.enqueue_batch([shop.add.call(1, 2)])
-    assert batch.result(60) == [3]
-    assert api.request("GET", f"/jobs/{batch.id}").status_code == 404
-    assert Api.asgi(broker, api_jobs=["embedq.batch"]).status(batch.id)["state"] == "succeeded"

@@ -20,6 +20,7 @@ from embedq.cli.commands.jobs import children_text, progress_text, result_text
 from embedq.cli.job_filters import full_id
 from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.errors import InvalidPayload
+from embedq.jobs.batch_results import shown_job
 from embedq.jobs.failures import job_error
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.status import JobStatus, job_status
@@ -88,7 +89,7 @@ def _show_until_finished(common: GlobalOptions, job_id: str, bar: output.Progres
     with ExitStack() as stack:
         for view, stored in _changes(common, job_id, stack, warn_of_missing_host):
             redactor = redactor or database.output_redactor(common, view)
-            record = redactor.job(stored)
+            record = shown_job(view, stored, redactor)
             status = job_status(record, view.ids)
             if common.json:
                 output.print_json_line(status.to_dict())
@@ -161,7 +162,7 @@ def _status_line(status: JobStatus) -> str:
     parts: list[str] = [status.state]
     if progress is not None and progress.total:
         parts.append(output.bar_text(progress.done / progress.total))
-    elif children is not None:
+    elif children is not None and children.total:
         parts.append(output.bar_text(1 - children.unfinished / children.total))
     if children is not None:
         parts.append(children_text(children))

@@ -39,6 +39,7 @@ from embedq.cli.options import (
     redaction_options,
     with_global_options,
 )
+from embedq.jobs.batch_results import shown_job
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
@@ -164,7 +165,7 @@ def show(common: GlobalOptions, job_id: str) -> None:
     seq = job_seq(view.ids, job_id, view.outbox_job)
     redactor = database.output_redactor(common, view)
     stored = existing(find_job(view, seq), job_id)
-    record = redactor.job(stored)
+    record = shown_job(view, stored, redactor)
     signatures = view.job_signatures()
     history = view.job_timeline(stored.seq)
     timeline = timelines.TimelineBuilder(

@@ -8,16 +8,29 @@ from typing import Final
 import msgspec
 
 from embedq.storage.database import Connection
-from embedq.storage.read.workflows import ChildFailure, ChildPage, child_page, get_wait
+from embedq.storage.read.workflows import ChildFailure, child_page, get_wait
 
 #: The name of the only wait of a batch.
 BATCH_WAIT: Final = "calls"
 
 
-def result_page(db: Connection, seq: int, start: int) -> ChildPage | None:
+class BatchPage(msgspec.Struct, frozen=True):
+    """The stored results of consecutive calls of a batch, and the seqs of those calls."""
+
+    results: list[bytes]
+    seqs: list[int]
+
+
+def result_page(db: Connection, seq: int, start: int) -> BatchPage | None:
     """Return the results of a batch from position `start` on, or None if it was deleted."""
-    wait = get_wait(db, seq, BATCH_WAIT)
-    return None if wait is None else child_page(db, wait.id, start)
+    if (wait := get_wait(db, seq, BATCH_WAIT)) is None:
+        return None
+    results = child_page(db, wait.id, start).results
+    rows = db.execute(
+        "SELECT seq FROM job_child WHERE wait=? AND position>=? ORDER BY position LIMIT ?",
+        (wait.id, start, len(results)),
+    )
+    return BatchPage(results, [call for (call,) in rows])
 
 
 def first_failure(db: Connection, wait: int) -> tuple[int, int, ChildFailure] | None:

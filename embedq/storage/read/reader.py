@@ -13,7 +13,6 @@ from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.read import batches, job_logs, jobs, queries, ranges
-from embedq.storage.read.workflows import ChildPage
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
 from embedq.support.lazy_modules import lazy_module
 
@@ -156,7 +155,7 @@ class DatabaseReader:
         """Return the stored log records of a job, by attempt."""
         return self.read(job_logs.load, seq)
 
-    def job_batch_results(self, seq: int, start: int) -> ChildPage | None:
+    def job_batch_results(self, seq: int, start: int) -> batches.BatchPage | None:
         """Return the results of a batch from position `start` on, or None if it was deleted."""
         return self.read(batches.result_page, seq, start)
 

@@ -18,6 +18,7 @@ from embedq.jobs.inspection.parameters import named_arguments
 from embedq.jobs.inspection.timeline import TimelineBuilder, failure_workers
 from embedq.jobs.logs.records import displayed_records
 from embedq.jobs.status import job_status
+from embedq.names import BATCH_QUEUE
 from embedq.support.stored_result import is_unstored
 from embedq.web.context import Context
 from embedq.web.event_stream import EventStream
@@ -106,7 +107,7 @@ def job_detail(context: Context) -> Response:
         worker=history.worker,
         failure_workers=failure_workers(record, history),
         arguments={"args": unnamed, "kwargs": named} if unnamed else named,
-        has_result=record.result is not None,
+        has_result=record.result is not None and record.queue != BATCH_QUEUE,
         is_unstored=unstored,
         parent=None if record.parent is None else job_link(context, record.parent),
         letter=letter,
