@@ -22,7 +22,7 @@ from django.utils import timezone
 
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
-from embedq.decisions import snooze_in
+from embedq.decisions import Snooze, snooze_in
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
 from embedq.ids import OUTBOX_ID_HEADER
 from embedq.jobs.at_most_once import record_start
@@ -170,6 +170,8 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
                     return None  # the task runs again, so it has not finished
                 if reason == "timeout":
                     raise TimeoutError("the task has stopped at its timeout")  # noqa: TRY301
+                if isinstance(value, Snooze):
+                    raise value  # noqa: TRY301
             except BaseException as error:
                 if _is_interruption(error):
                     raise
@@ -308,7 +310,8 @@ class _TaskResult(_base.TaskResult):  # type: ignore[misc,name-defined]
 def _is_interruption(error: BaseException) -> bool:
     """Return whether a snooze, a shutdown or a simulated crash makes the task run again."""
     if snooze_in(error) is not None:
-        return True
+        delivery = current_job()._delivery  # noqa: SLF001
+        return delivery is None or not delivery.lease.has_start_marker  # see `at_most_once`
     is_internal = not isinstance(error, Exception) and type(error).__module__.startswith("embedq.")
     return is_internal or delivery_token().requested == "drain"
 

@@ -23,7 +23,7 @@ TASKS["plain"] = {**TASKS["default"], "QUEUES": ["default", "plain"], "OPTIONS":
 TASKS = """
 import logging, os, time
 from django.tasks import task
-from embedq import current_job
+from embedq import Snooze, current_job
 
 @task
 def chatty():
@@ -65,6 +65,17 @@ def not_json():
 def exit_in_first_attempt():
     if current_job().attempt == 1:
         os._exit(1)
+
+snoozed = set()
+
+@task
+def snooze_once(how):
+    if current_job().id in snoozed:
+        return "done"
+    snoozed.add(current_job().id)
+    if how == "return":
+        return Snooze("1m")
+    raise Snooze("1m")
 
 class Abort(BaseException):
     pass

@@ -359,3 +359,38 @@ assert [(each.status, each.attempts) for each in results] == [("FAILED", 1), ("S
 @pytest.mark.slow
 def test_at_most_once_of_the_enqueuing_backend_reaches_another_process(tmp_path):
     run_project(tmp_path, KILLED_WORKER, {"pool": "process", "concurrency": 1})
+
+
+SNOOZE = """
+import django
+django.setup()
+from django.tasks import signals
+from embedq.testing import Sandbox
+from shop.tasks import snooze_once
+
+finished = []
+signals.task_finished.connect(
+    lambda task_result, **_: finished.append(task_result.status), weak=False
+)
+with Sandbox() as sandbox:
+    for how in ("raise", "return"):
+        result = snooze_once.enqueue(how)
+        sandbox.advance("1s")
+        result.refresh()
+        assert (result.status, result.errors, finished) == ("READY", [], []), how
+        sandbox.advance("1m")
+        result.refresh()
+        assert (result.return_value, result.attempts, finished) == ("done", 1, ["SUCCESSFUL"])
+        finished.clear()
+
+        result = snooze_once.using(backend="once").enqueue(how)
+        sandbox.advance("2m")
+        result.refresh()
+        assert (result.status, finished) == ("FAILED", ["FAILED"]), how
+        finished.clear()
+"""
+
+
+@pytest.mark.slow
+def test_snooze_finishes_only_a_task_that_cannot_start_again(tmp_path):
+    run_project(tmp_path, SNOOZE, {})
