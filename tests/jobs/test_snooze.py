@@ -345,3 +345,17 @@ def test_interfaces_and_exports_have_the_count(path, tmp_path, style):
     target.ok("import", "-", stdin=source.ok("export", "job"))
     with Broker(target.db) as broker:
         assert [each.snoozes for each in broker.jobs.list()] == [1]
+
+
+@pytest.mark.slow
+def test_timeline_tells_a_snoozed_step_from_a_failed_one(path):
+    def call_api():
+        raise Snooze("1h")
+
+    broker = Broker(path, durability="normal")
+    job = broker.job(name="job")(lambda: step("api", call_api))
+    with broker:
+        handle = job.enqueue()
+        wait_until(lambda: handle.status().state == "suspended")
+    [entry] = Command(path).json("jobs", "show", handle.id)["timeline"]["entries"]
+    assert (entry["outcome"], entry["detail"], entry["error"]) == ("retrying", "snoozed", "")

@@ -220,4 +220,9 @@ def _detail(stored: EntryRecord) -> str:
         return f"in attempt {stored.attempt} of the job"
     if stored.state == "discarded":
         return "the step was reopened"
-    return pluralize(stored.failed_attempts, "failed attempt") if stored.failed_attempts else ""
+    failures = (
+        pluralize(stored.failed_attempts, "failed attempt") if stored.failed_attempts else ""
+    )
+    if stored.state == "retrying" and stored.error is None:
+        return f"snoozed after {failures}" if failures else "snoozed"
+    return failures
