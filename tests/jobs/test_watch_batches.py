@@ -7,6 +7,7 @@ import pytest
 import embedq
 from embedq import Broker, RetryPolicy, Snooze
 from embedq.broker.jobs import waiting
+from embedq.testing import Sandbox
 from tests.jobs.watching import Watcher, host_and_client, summary
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -31,6 +32,12 @@ def setup(request, path):
             return Watcher(threads, broker.get_job(handle.id), is_async=variant == "async")
 
         yield host, watch
+
+
+@pytest.fixture
+def app(path):
+    with Sandbox():
+        yield Broker(path)
 
 
 def enqueue_delayed_batch(broker, divisors):
@@ -114,7 +121,40 @@ def test_snooze_and_its_end_wake_a_watcher(setup, in_step, state):
     watcher = watch(handle)
     watcher.skip_to("running")
     snoozed = watcher.after(lambda: answers.append(429))
-    assert (snoozed.state, snoozed.snoozes, snoozed.error) == (state, 1, None)
+    assert (snoozed.snoozes, snoozed.error) == (1, None)
+    watcher.skip_to(state)
     assert watcher.after(handle.run_now).state in {"queued", "running"}
     watcher.skip_to("running")
     assert watcher.after(lambda: answers.append(200)).state == "succeeded"
+
+
+def test_snooze_is_a_change_although_the_job_is_retrying_again(app):
+    errors = [Snooze("1h"), KeyError()]
+
+    @app.job
+    def call():
+        if errors:
+            raise errors.pop()
+
+    seen = [(each.state, each.snoozes) for each in call.enqueue().watch("1d")]
+    assert seen == [("queued", 0), ("retrying", 0), ("retrying", 1), ("succeeded", 1)]
+
+
+def test_snoozes_are_counted_across_continuations(app):
+    snoozed = set()
+
+    def snooze_once(key):
+        if key not in snoozed:
+            snoozed.add(key)
+            raise Snooze("1m")
+
+    @app.job
+    def count_down(number: int):
+        snooze_once(("job", number))
+        embedq.step("api", snooze_once, ("step", number))
+        if number:
+            embedq.continue_as(count_down.call(number - 1))
+
+    counts = [each.snoozes for each in count_down.enqueue(1).watch("1d")]
+    assert counts == sorted(counts)
+    assert set(counts) == {0, 1, 2, 3, 4}
