@@ -99,6 +99,7 @@ class IdleWait:
         engine, writer = self._engine, self._engine.writer
         self._rebuilt.clear()
         ensure_exact_counts(engine)
+        failed_batches = engine.maintenance.run_batches()
         run_due(engine)  # a job whose deadline has passed is not suspended
         while True:
             with writer.entry, writer.lock:
@@ -108,9 +109,13 @@ class IdleWait:
                 self._unwatch()
                 result = writer.change(self._check_targets)
             if isinstance(result, IdleState):
-                if result.busy is None:  # the last call of a batch may have ended since `run_due`
-                    engine.maintenance.run_batches()
-                return result
+                if result.busy is not None:
+                    return result
+                # The last call of a batch may have ended since `run_due`.
+                earlier, failed_batches = failed_batches, engine.maintenance.run_batches()
+                if failed_batches == earlier:
+                    return result
+                continue  # the failure of a batch enqueues its failure handlers
             for group, source in result:
                 with suppress(GroupNotFound):
                     refill_index(engine, group, source, 1)

@@ -107,6 +107,7 @@ class Maintenance:
         self._report_lock = new_lock()
         #: Makes `run_batches` also wait for a batch that another thread is running.
         self._batch_lock = new_rlock()
+        self._failed_batches = 0
         #: Verifies the database incrementally after a possible power loss.
         self.verifier: Verifier | None = None
 
@@ -334,13 +335,17 @@ class Maintenance:
         """Have the maintenance thread call `run_batches`."""
         self._wake.set()
 
-    def run_batches(self) -> None:
-        """Suspend or finish the ready batches. The caller must not hold the writer lock."""
+    def run_batches(self) -> int:
+        """Suspend or finish the ready batches, and return how many have failed on this host.
+
+        The caller must not hold the writer lock.
+        """
         if (queue := self._engine.queues.get(BATCH_QUEUE)) is not None:
             from embedq.broker.jobs import batch_runs  # noqa: PLC0415  # lazy import
 
             with self._batch_lock:
-                batch_runs.run_ready(self._engine, queue)
+                self._failed_batches += batch_runs.run_ready(self._engine, queue)
+        return self._failed_batches
 
     def _runs_periodic_cleanups(self) -> bool:
         """Return False as long as the host may be a script that only enqueues."""

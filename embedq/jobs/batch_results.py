@@ -1,4 +1,4 @@
-"""Read the results of a batch that has succeeded, as values or for display."""
+"""Read the calls of a batch: their jobs, and their results as values or for display."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ import msgspec
 from msgspec.structs import replace
 
 from embedq.broker.jobs.batch_calls import BatchBody
+from embedq.broker.redactor import Redactor
 from embedq.errors import InvalidPayload, JobNotFound
 from embedq.jobs.encoding.results import decode_result
 from embedq.jobs.encoding.values import ValueCodec
+from embedq.jobs.inspection.search import JobSearch
 from embedq.names import BATCH_QUEUE
-from embedq.storage.read.jobs import JobRecord
+from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.jobs import FINAL_STATES, STATES, JobRecord
 from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 if TYPE_CHECKING:
     from embedq.access.view import View
-    from embedq.broker.redactor import Redactor
 
 
 class _StoredResult(NamedTuple):
@@ -38,6 +40,19 @@ def job_names(record: JobRecord) -> list[str]:
         return list(_body(record).kwargs.calls)
     except ValueError:  # any producer can put a malformed body
         return [record.name]
+
+
+def unfinished_jobs(view: View, record: JobRecord, queue: str) -> list[str]:
+    """Return the names of the jobs of which a batch has unfinished calls in `queue`."""
+
+    def has_call(name: str, state: str) -> bool:
+        selection = JobFilter(state, name, queue, parent=record.seq)
+        return bool(
+            JobSearch(view.job_scan, view.ids, Redactor(), selection).page(None, 1).records
+        )
+
+    states = [state for state in STATES if state not in FINAL_STATES]
+    return [name for name in job_names(record) if any(has_call(name, each) for each in states)]
 
 
 def read_results(

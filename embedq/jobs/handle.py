@@ -200,7 +200,7 @@ class JobHandle(Serializable, Generic[R]):
 
         runtime, deadline = self._broker.holder.runtime, _deadline(_seconds(timeout))
         if job_in(CURRENT_JOB) is not None and timeout != 0:
-            self._warn_of_deadlock(await self._arecord(deadline))
+            await to_thread_or_here(self._warn_of_deadlock, await self._arecord(deadline))
         allowed = await runtime.aprepare_wait(self._is_finished, _seconds(timeout))
         deadline, check_at = min(deadline, _deadline(allowed)), _deadline(WARN_AFTER_S)
         slots = wait_slots()
@@ -221,9 +221,9 @@ class JobHandle(Serializable, Generic[R]):
     def watch(self, timeout: Duration | None = None) -> Generator[JobStatus, None, None]:
         """Yield the job's status now and after each change, until the job has finished.
 
-        A change is one of `state`, `progress` or `children`. A slow reader gets the latest status
-        and misses those in between. The last status is always that of the finished job, so a
-        failure or a cancellation raises no error.
+        A change is one of `state`, `progress`, `children` or `snoozes`. A slow reader gets the
+        latest status and misses those in between. The last status is always that of the finished
+        job, so a failure or a cancellation raises no error.
 
         Args:
             timeout: How long to wait for the job to finish, from this call. None waits
@@ -257,7 +257,7 @@ class JobHandle(Serializable, Generic[R]):
 
         record = await self._arecord(timeout.deadline)
         if job_in(CURRENT_JOB) is not None and not timeout.has_passed:
-            self._warn_of_deadlock(record)
+            await to_thread_or_here(self._warn_of_deadlock, record)
         yield await self._astatus_of(record)
         while record.state not in FINAL_STATES:
             seen = record.fingerprint()
@@ -483,32 +483,40 @@ class JobHandle(Serializable, Generic[R]):
         if not runner:
             return
         for pool in runner.pools:
-            if pool.spec.queue == record.queue and pool.uses_current_loop():
-                route = pool.spec.router and pool.spec.router.route_of(record.name)
+            if not pool.uses_current_loop():
+                continue
+            for name in self._needed_jobs(record, pool.spec.queue):
+                route = pool.spec.router and pool.spec.router.route_of(name)
                 if route and not route.is_async:
                     continue
                 raise UsageError(
-                    f"{call} would block the event loop that runs job {record.name!r}",
+                    f"{call} would block the event loop that runs job {name!r}",
                     hint=f"use `{async_call}`",
                 )
 
     def _warn_of_deadlock(self, record: JobRecord) -> None:
         """Warn once if the running job occupies one of the workers that this job needs."""
         running = job_context.current_job().waits.delivery
-        key = (record.queue, record.name)
-        if (
-            running.queue == record.queue
-            and record.state not in FINAL_STATES
-            and key not in _warned
-        ):
-            _warned.add(key)
-            _log.warning(
-                "job %s waits for the result of %r, which needs a worker of the same queue %r; "
-                "this deadlocks when all workers wait, so use embedq.gather() instead",
-                running.id,
-                record.name,
-                record.queue,
-            )
+        for name in self._needed_jobs(record, running.queue):
+            if (running.queue, name) not in _warned:
+                _warned.add((running.queue, name))
+                _log.warning(
+                    "job %s waits for the result of %r, which needs a worker of the same queue "
+                    "%r; this deadlocks when all workers wait, so use embedq.gather() instead",
+                    running.id,
+                    name,
+                    running.queue,
+                )
+
+    def _needed_jobs(self, record: JobRecord, queue: str) -> list[str]:
+        """Return the names of the jobs that must run in `queue` before `record` can finish."""
+        if record.state in FINAL_STATES:
+            return []
+        if record.queue != BATCH_QUEUE:
+            return [record.name] if record.queue == queue else []
+        from embedq.jobs.batch_results import unfinished_jobs  # noqa: PLC0415  # lazy import
+
+        return unfinished_jobs(self._broker.holder.view, record, queue)
 
     def _warn_if_stalled(self, record: JobRecord) -> float:
         """Warn if nothing running can complete the job. Return the time of the next check."""

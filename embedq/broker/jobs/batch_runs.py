@@ -31,22 +31,25 @@ from embedq.storage.read.workflows import WaitRecord
 from embedq.storage.writer import Task
 
 
-def run_ready(engine: Core, queue: QueueState) -> None:
-    """Suspend or finish each batch that is new, resumed or redriven."""
+def run_ready(engine: Core, queue: QueueState) -> int:
+    """Suspend or finish each batch that is new, resumed or redriven. Return how many failed."""
     if (group := find_group(queue, JOB_GROUP)) is None:
-        return
+        return 0
+    failed = 0
     with suppress(GroupNotFound):
         while leases := run_claim(ClaimRequest(engine, group, (), 1, None, None)):
             try:
-                _run(engine, leases[0])
+                failed += _run(engine, leases[0])
             except StaleLease:  # the batch was cancelled or purged
                 continue
             except EmbedqError:
                 _settle(engine, leases[0], RELEASED)
                 raise
+    return failed
 
 
-def _run(engine: Core, lease: Lease) -> None:
+def _run(engine: Core, lease: Lease) -> bool:
+    """Run one batch, and return whether it has failed because of its calls."""
     seq = lease.seq
     wait = engine.reader.read(workflows.get_wait, seq, BATCH_WAIT)
     state = engine.reader.read(journal.get_state, seq)
@@ -65,11 +68,13 @@ def _run(engine: Core, lease: Lease) -> None:
         finish_cleanup(engine, BATCH_QUEUE, seq, lease.counter)
     elif wait.has_failed:
         _settle(engine, lease, _rejection(engine, wait, body))
+        return True
     else:
         # The results stay with the gather, because each call has its own rules for redaction.
         result = (BATCH_JOB, b"null", wait.started, body.result_ttl_ms)
         duration_ms = max(0, engine.now_ms() - wait.started)
         _settle(engine, lease, AckWithResult(result, duration_ms * 1000))
+    return False
 
 
 def _settle(engine: Core, lease: Lease, disposition: Disposition) -> None:
