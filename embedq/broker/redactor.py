@@ -208,13 +208,13 @@ class Redactor:
             warnings={hide.text(text): value for text, value in record.warnings.items()},
         )
 
-    def call_result(self, data: bytes, read_call: Callable[[], JobRecord | None]) -> bytes:
-        """Redact the result of a call, which is read only if it can have secret arguments."""
+    def call_result(self, data: bytes, read_body: Callable[[], bytes | None]) -> bytes:
+        """Redact the result of a call, whose body is read only if arguments can be secret."""
         if not self._names:
             return self._result(data) if self else data
-        if (call := read_call()) is None:  # it has expired, so its secret values are not known
+        if (body := read_body()) is None:  # the call has expired, so its secrets are not known
             return _encode(HIDDEN)
-        return self.for_body(call.body)._result(data)  # noqa: SLF001
+        return self.for_body(body)._result(data)  # noqa: SLF001
 
     def _wait(self, wait: WaitRecord) -> WaitRecord:
         return replace(

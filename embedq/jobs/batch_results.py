@@ -1,23 +1,22 @@
-"""Read the calls of a batch: their jobs, and their results as values or for display."""
+"""Read the results of a batch that has succeeded, as values or for display."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
-from embedq.broker.jobs.batch_calls import BatchBody
 from embedq.broker.redactor import Redactor
 from embedq.errors import InvalidPayload, JobNotFound
+from embedq.jobs.batch_jobs import batch_body, job_names
 from embedq.jobs.encoding.results import decode_result
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.inspection.search import JobSearch
 from embedq.names import BATCH_QUEUE
 from embedq.storage.read.job_scan import JobFilter
-from embedq.storage.read.jobs import FINAL_STATES, STATES, JobRecord
+from embedq.storage.read.jobs import JobRecord
 from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 if TYPE_CHECKING:
@@ -32,27 +31,27 @@ class _StoredResult(NamedTuple):
     data: bytes
 
 
-def job_names(record: JobRecord) -> list[str]:
-    """Return the names of the jobs that a batch calls, or the name of any other job."""
-    if record.queue != BATCH_QUEUE:
-        return [record.name]
-    try:
-        return list(_body(record).kwargs.calls)
-    except ValueError:  # any producer can put a malformed body
-        return [record.name]
+class _Calls:
+    """Reads the arguments of the calls of a batch in pages, when they are first needed."""
 
+    def __init__(self, view: View, batch: int) -> None:
+        self._view = view
+        self._batch = batch
 
-def unfinished_jobs(view: View, record: JobRecord, queue: str) -> list[str]:
-    """Return the names of the jobs of which a batch has unfinished calls in `queue`."""
+    @cached_property
+    def _listed(self) -> dict[int, bytes | None]:
+        selection = JobFilter(parent=self._batch)
+        calls = JobSearch(self._view.job_scan, self._view.ids, Redactor(), selection)
+        return {call.seq: call.body for call in calls if not call.expired}
 
-    def has_call(name: str, state: str) -> bool:
-        selection = JobFilter(state, name, queue, parent=record.seq)
-        return bool(
-            JobSearch(view.job_scan, view.ids, Redactor(), selection).page(None, 1).records
-        )
-
-    states = [state for state in STATES if state not in FINAL_STATES]
-    return [name for name in job_names(record) if any(has_call(name, each) for each in states)]
+    def body(self, seq: int) -> bytes | None:
+        """Return the message body of a call, or None if the call has expired."""
+        if seq not in self._listed:
+            return None
+        if (body := self._listed[seq]) is not None:
+            return body
+        call = self._view.job_get(seq)  # a list omits large bodies
+        return None if call is None else call.body
 
 
 def read_results(
@@ -81,8 +80,9 @@ def with_batch_results(
         return replace(record, result=unstored(""))
     results = [plain_json(each.data) for each in stored]
     if redactor:
+        calls = _Calls(view, record.seq)
         results = [
-            redactor.call_result(data, partial(view.job_get, each.seq))
+            redactor.call_result(data, partial(calls.body, each.seq))
             for data, each in zip(results, stored, strict=True)
         ]
     return replace(record, result=b"[%b]" % b",".join(results))
@@ -97,7 +97,7 @@ def shown_job(view: View, record: JobRecord, redactor: Redactor) -> JobRecord:
 
 
 def _stored_results(view: View, record: JobRecord) -> list[_StoredResult]:
-    body = _body(record)
+    body = batch_body(record)
     names = list(body.kwargs.calls)
     total = sum(body.kwargs.calls.values())
     stored: list[_StoredResult] = []
@@ -112,10 +112,6 @@ def _stored_results(view: View, record: JobRecord) -> list[_StoredResult]:
         for seq, data in zip(page.seqs, page.results, strict=True):
             stored.append(_StoredResult(names[body.job_at(len(stored))], seq, data))
     return stored
-
-
-def _body(record: JobRecord) -> BatchBody:
-    return msgspec.json.decode(record.body or b"", type=BatchBody)
 
 
 def _omit(what: str, _problem: str) -> str:

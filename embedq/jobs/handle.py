@@ -514,7 +514,7 @@ class JobHandle(Serializable, Generic[R]):
             return []
         if record.queue != BATCH_QUEUE:
             return [record.name] if record.queue == queue else []
-        from embedq.jobs.batch_results import unfinished_jobs  # noqa: PLC0415  # lazy import
+        from embedq.jobs.batch_jobs import unfinished_jobs  # noqa: PLC0415  # lazy import
 
         return unfinished_jobs(self._broker.holder.view, record, queue)
 

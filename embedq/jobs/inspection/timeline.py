@@ -220,6 +220,10 @@ def _detail(stored: EntryRecord) -> str:
         return f"in attempt {stored.attempt} of the job"
     if stored.state == "discarded":
         return "the step was reopened"
+    return _attempts_detail(stored)
+
+
+def _attempts_detail(stored: EntryRecord) -> str:
     failures = (
         pluralize(stored.failed_attempts, "failed attempt") if stored.failed_attempts else ""
     )

@@ -1,0 +1,45 @@
+"""Find the jobs that a batch calls."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from embedq.broker.jobs.batch_calls import BatchBody
+from embedq.broker.redactor import Redactor
+from embedq.jobs.inspection.search import JobSearch
+from embedq.names import BATCH_QUEUE
+from embedq.storage.read.job_scan import JobFilter
+from embedq.storage.read.jobs import FINAL_STATES, STATES, JobRecord
+
+if TYPE_CHECKING:
+    from embedq.access.view import View
+
+
+def batch_body(record: JobRecord) -> BatchBody:
+    """Decode the body of a batch. Raises ValueError if it is malformed."""
+    return msgspec.json.decode(record.body or b"", type=BatchBody)
+
+
+def job_names(record: JobRecord) -> list[str]:
+    """Return the names of the jobs that a batch calls, or the name of any other job."""
+    if record.queue != BATCH_QUEUE:
+        return [record.name]
+    try:
+        return list(batch_body(record).kwargs.calls)
+    except ValueError:  # any producer can put a malformed body
+        return [record.name]
+
+
+def unfinished_jobs(view: View, record: JobRecord, queue: str) -> list[str]:
+    """Return the names of the jobs of which a batch has unfinished calls in `queue`."""
+
+    def has_call(name: str, state: str) -> bool:
+        selection = JobFilter(state, name, queue, parent=record.seq)
+        return bool(
+            JobSearch(view.job_scan, view.ids, Redactor(), selection).page(None, 1).records
+        )
+
+    states = [state for state in STATES if state not in FINAL_STATES]
+    return [name for name in job_names(record) if any(has_call(name, each) for each in states)]
