@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from embedq.broker.jobs.batch_calls import BatchBody
-from embedq.broker.redactor import Redactor
-from embedq.jobs.inspection.search import JobSearch
 from embedq.names import BATCH_QUEUE
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, STATES, JobRecord
@@ -37,9 +36,17 @@ def unfinished_jobs(view: View, record: JobRecord, queue: str) -> list[str]:
 
     def has_call(name: str, state: str) -> bool:
         selection = JobFilter(state, name, queue, parent=record.seq)
-        return bool(
-            JobSearch(view.job_scan, view.ids, Redactor(), selection).page(None, 1).records
-        )
+        return next(scan_jobs(view, selection, 1), None) is not None
 
     states = [state for state in STATES if state not in FINAL_STATES]
     return [name for name in job_names(record) if any(has_call(name, each) for each in states)]
+
+
+def scan_jobs(view: View, selection: JobFilter, page_size: int) -> Iterator[JobRecord]:
+    """Yield the jobs that match a filter without search words, newest first."""
+    before = None
+    while True:
+        found = view.job_scan(selection, before, page_size)
+        yield from found.records
+        if (before := found.before) is None:
+            return

@@ -8,19 +8,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from embedq.broker.redactor import Redactor
 from embedq.errors import InvalidPayload, JobNotFound
-from embedq.jobs.batch_jobs import batch_body, job_names
+from embedq.jobs.batch_jobs import batch_body, job_names, scan_jobs
 from embedq.jobs.encoding.results import decode_result
 from embedq.jobs.encoding.values import ValueCodec
-from embedq.jobs.inspection.search import JobSearch
 from embedq.names import BATCH_QUEUE
 from embedq.storage.read.job_scan import JobFilter
-from embedq.storage.read.jobs import JobRecord
+from embedq.storage.read.jobs import PAGE_MAX, JobRecord
 from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 if TYPE_CHECKING:
     from embedq.access.view import View
+    from embedq.broker.redactor import Redactor
 
 
 class _StoredResult(NamedTuple):
@@ -40,8 +39,7 @@ class _Calls:
 
     @cached_property
     def _listed(self) -> dict[int, bytes | None]:
-        selection = JobFilter(parent=self._batch)
-        calls = JobSearch(self._view.job_scan, self._view.ids, Redactor(), selection)
+        calls = scan_jobs(self._view, JobFilter(parent=self._batch), PAGE_MAX)
         return {call.seq: call.body for call in calls if not call.expired}
 
     def body(self, seq: int) -> bytes | None:

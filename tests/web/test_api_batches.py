@@ -5,8 +5,8 @@ import pytest
 import embedq.web
 from tests.processes import TIMEOUT_S
 from tests.web.api_harness import Api, assert_problem, declare_shop
+from tests.web.event_streams import parse
 from tests.web.harness import TOKEN, Client, text_of
-from tests.web.test_job_events import parse
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """Server-sent events for a job, in the API and for the job page."""
 
-import json
 import signal
 import subprocess
 import sys
@@ -22,6 +21,7 @@ from tests.jobs.watching import enqueue, host_and_client, recording_waits
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, kill, line_of
 from tests.web.api_harness import API, API_TOKEN, OPTIONS, Api, assert_problem
+from tests.web.event_streams import parse
 from tests.web.harness import TOKEN, Client, serve
 from tests.web.nginx import run_nginx
 
@@ -31,19 +31,6 @@ gzip on;
 gzip_types *;
 location / { proxy_pass UPSTREAM; proxy_set_header Host $http_host; }
 """
-
-
-def parse(lines):
-    """Yield the fields of each event that has data."""
-    fields = {}
-    for line in lines:
-        if line:
-            name, _, value = line.partition(": ")
-            fields[name] = value
-            continue
-        if "data" in fields:
-            yield {**fields, "data": json.loads(fields["data"])}
-        fields = {}
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 
 import pytest
 
@@ -59,12 +58,14 @@ def test_join_waits_for_the_failure_handler_of_a_batch_that_it_finishes(path, mo
     monkeypatch.setattr(maintenance.Maintenance, "_run_workflows", lambda _: None)
     broker = Broker(path, durability="normal")
     proceed = threading.Event()
+    found_busy = threading.Event()
     handled = []
     job = broker.job(name="job", retry=RetryPolicy(1))(lambda: proceed.wait(TIMEOUT_S) / 0)
 
     @broker.on_failure
     def record(failed):
-        time.sleep(0.1)
+        if failed.name == "embedq.batch":
+            found_busy.wait(TIMEOUT_S)
         handled.append(failed.name)
 
     def fail_call_during_check(engine):
@@ -72,10 +73,17 @@ def test_join_waits_for_the_failure_handler_of_a_batch_that_it_finishes(path, mo
         proceed.set()
         wait_until(lambda: handled and not broker.jobs.list(state="running"))
 
-    run_due = idle.run_due
+    def note_busy_queue(*arguments):
+        found_busy.set()
+        return watch(*arguments)
+
+    run_due, watch = idle.run_due, idle.IdleWait._watch
     with broker:
         broker.jobs.enqueue_batch([job.call()])
         with monkeypatch.context() as patch:
             patch.setattr(idle, "run_due", fail_call_during_check)
+            patch.setattr(idle.IdleWait, "_watch", note_busy_queue)
             broker.join(TIMEOUT_S)
-        assert handled == ["job", "embedq.batch"]
+        handled_at_return = handled.copy()
+        found_busy.set()
+    assert handled_at_return == ["job", "embedq.batch"]
