@@ -54,3 +54,17 @@ def test_progress_children_and_state_change_while_the_user_types(broker, dashboa
         page.keyboard.type("rd")
         assert page.locator("#search").input_value() == "half a word"
         assert page.locator("[data-injected]").count() == 0
+
+
+def test_counts_and_the_end_of_a_batch_appear(broker, dashboard):
+    call = broker.job(lambda: None, name="call").using(delay="1h")
+    batch = broker.jobs.enqueue_batch([call.call(), call.call()])
+    first, second = (broker.get_job(each.id) for each in broker.jobs.list(name="call"))
+    with open_page(dashboard) as page:
+        page.route("**/queues/job?id=*", without_periodic_updates)
+        page.goto(f"job?id={batch.id}")
+        page.locator(".note", has_text="0 of 2 succeeded").wait_for()
+        first.run_now()
+        page.locator(".note", has_text="1 of 2 succeeded").wait_for()
+        second.run_now()
+        page.locator(".heading").get_by_text("succeeded").wait_for()

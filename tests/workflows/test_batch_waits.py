@@ -87,3 +87,18 @@ def test_join_waits_for_the_failure_handler_of_a_batch_that_it_finishes(path, mo
         handled_at_return = handled.copy()
         found_busy.set()
     assert handled_at_return == ["job", "embedq.batch"]
+
+
+@pytest.mark.slow
+def test_job_does_not_block_a_call_with_its_unique_key_in_a_batch_that_it_awaits(location):
+    broker = Broker(location, durability="normal")
+
+    @broker.job(concurrency=2, retry=RetryPolicy(1))
+    def refresh(is_first: bool):
+        if not is_first:
+            return "second"
+        return broker.jobs.enqueue_batch([keyed.call(False)]).result(TIMEOUT_S)
+
+    keyed = refresh.using(unique_key="page")
+    with broker:
+        assert keyed.enqueue(True).result(TIMEOUT_S) == ["second"]

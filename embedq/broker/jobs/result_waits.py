@@ -12,8 +12,10 @@ from embedq.broker.core import Core
 from embedq.broker.debounce import recheck_blocked
 from embedq.broker.jobs.tasks import FencedTask
 from embedq.broker.registry import get_group, get_queue
+from embedq.names import BATCH_QUEUE
 from embedq.storage.ops.debounce import UnlinkCall, precedes
-from embedq.storage.read.jobs import JOB_GROUP, predecessors
+from embedq.storage.read.jobs import JOB_GROUP, get_job, predecessors
+from embedq.storage.read.workflows import child_seqs
 from embedq.support.log_entries import LogEntry
 
 
@@ -29,6 +31,8 @@ def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) ->
         waits.setdefault(lease, set()).add(awaited)
         graph = {each.seq: seqs for each, seqs in waits.items()}
         leases = list(waits)
+    if calls := _calls_of_batch(engine, awaited):
+        graph[awaited] = calls
     needed: set[int] = set()
     blockers: dict[int, int] = {}
     while new := _reachable(graph, awaited) - needed:  # a blocked call waits for its predecessor
@@ -45,6 +49,16 @@ def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) ->
             engine.writer.run(unlink)
             recheck_blocked(engine)
             _warn(engine, each.group.queue.name, each.seq, successors[0])
+
+
+def _calls_of_batch(engine: Core, seq: int) -> set[int]:
+    """Return the calls that a batch waits for, or an empty set for any other job."""
+    if BATCH_QUEUE not in engine.queues:
+        return set()
+    record = engine.reader.read(get_job, seq, engine.now_ms())
+    if record is None or record.queue != BATCH_QUEUE:
+        return set()
+    return set(engine.reader.read(child_seqs, record.seq, engine.limits.batch_messages))
 
 
 def _reachable(graph: dict[int, set[int]], seq: int) -> set[int]:
