@@ -94,11 +94,11 @@ def test_job_does_not_block_a_call_with_its_unique_key_in_a_batch_that_it_awaits
     broker = Broker(location, durability="normal")
 
     @broker.job(concurrency=2, retry=RetryPolicy(1))
-    def refresh(is_first: bool):
+    def refresh(*, is_first: bool):
         if not is_first:
             return "second"
-        return broker.jobs.enqueue_batch([keyed.call(False)]).result(TIMEOUT_S)
+        return broker.jobs.enqueue_batch([keyed.call(is_first=False)]).result(TIMEOUT_S)
 
     keyed = refresh.using(unique_key="page")
     with broker:
-        assert keyed.enqueue(True).result(TIMEOUT_S) == ["second"]
+        assert keyed.enqueue(is_first=True).result(TIMEOUT_S) == ["second"]
