@@ -426,6 +426,7 @@ REDACTED_FIELDS: Final = frozenset({"error", "detail", "cause", "stack"})
 FIELDS: Final[Mapping[str, str]] = {
     "queue": "queue name",
     "group": "consumer group name",
+    "quota": "quota name",
     "consumer": "name of the handler function",
     "handler": "name of the job, or of the consumer for other messages",
     "id": "message id",

@@ -313,6 +313,7 @@ SCENARIOS: dict[str, Callable[[Scenario], object]] = {
     "connection_cut": listen,
     "login_failed": listen,
     "queue_declared": lambda scenario: scenario.orders.put("x"),
+    "quota_changed": lambda scenario: scenario.broker.quota("vendor").set(rate="1/s"),
     "settings_changed": change,
     "stranded": strand,
     "paused": pause,

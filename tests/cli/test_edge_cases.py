@@ -36,6 +36,11 @@ ARGUMENTS = {
     "history": (["q"], ["q", "--period", "year"]),
     "redaction list": ([], ["--what"]),
     "redaction clear": ([], ["--what"]),
+    "quotas list": ([], ["--what"]),
+    "quotas show": (["vendor"], ["nobody"]),
+    "quotas set": (["vendor", "--rate", "5/s"], ["vendor", "--rate", "often"]),
+    "quotas reset": (["vendor"], ["nobody"]),
+    "quotas hold": (["vendor", "30s"], ["vendor", "soon"]),
     "streams list": ([], ["--what"]),
     "streams pause": (["totals"], ["nobody"]),
     "streams resume": (["totals"], ["nobody"]),
@@ -83,6 +88,9 @@ def test_with_json_all_output_is_json_and_so_is_every_error(embedq, command):
     if command.startswith("streams "):
         with Broker(embedq.db) as broker:
             broker.backend.admin.stream_declare("totals")
+    if command.startswith("quotas "):
+        with Broker(embedq.db) as broker:
+            broker.quota("vendor").set(concurrency=2)
     if command == "import":
         embedq.ok("export", *ARGUMENTS["export"][0])
     good, bad = ARGUMENTS[command]
