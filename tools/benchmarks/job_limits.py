@@ -5,7 +5,7 @@ import time
 from functools import partial
 from typing import Any
 
-from benchmarks.measure import Case, Run, drain_rate
+from benchmarks.measure import Case, Run, Starts, drain_rate
 from embedq import Broker
 from embedq.message import draft
 from embedq.payload import JSON
@@ -73,7 +73,8 @@ def beside_waiting_keys(run: Run, keys: int) -> float:
     broker, keys = Broker(run.path), run.count(keys)
     vendor = broker.quota("vendor", rate_per_key="1/h")
     vendor.set(key="paid", rate="1000000/s")
-    broker.job(add, name="add", queue="work", concurrency=2, quota=vendor)
+    starts = Starts()  # `stats` would take longer with more waiting calls
+    broker.job(starts.add, name="add", queue="work", concurrency=2, quota=vendor)
     queue = broker.queue("work")
     put_calls(broker, [("add", str(n % keys)) for n in range(2 * keys)])
     with broker:
@@ -82,7 +83,7 @@ def beside_waiting_keys(run: Run, keys: int) -> float:
         queue.pause()
         put_calls(broker, [("add", "paid")] * (count := run.count(20_000)))
         queue.resume()
-        return drain_rate(lambda: queue.stats().length - keys, count)
+        return drain_rate(lambda: keys + count - len(starts.times), count)
 
 
 _per_key = partial(one_job, concurrency_per_key=1, limit_key=lambda a, _: a)
