@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from embedq.support.spark_errors import has_spark_format, headline
+
 _CHILD: Final = re.compile(r"""\bjob \\*['"][^\n]{0,600}?['"] \([\w-]+\) failed \(""")
 _FRAME: Final = re.compile(r'File \\*"')
 _ERROR_LINE: Final = re.compile(r"(?!Note:|hint:)[\w.<>]+(?:: .*)?")
@@ -20,7 +22,8 @@ _ESCAPED_BREAK: Final = re.compile(r"\\+n")
 def split_child_error(message: str) -> tuple[str, str]:
     """Return a message without the traceback of a child job, and the removed text or "".
 
-    The message keeps the line that names the child, and the first line of the original error.
+    The message keeps the line that names the child, and the first line of the original error. For
+    an error of Spark, it keeps the root cause instead.
     """
     if (child := _CHILD.search(message)) is None:
         return message, ""
@@ -31,6 +34,8 @@ def split_child_error(message: str) -> tuple[str, str]:
     lines = details.splitlines()
     if not any(_FRAME.search(line) or line.startswith("hint: ") for line in lines):
         return message, ""
+    if has_spark_format(None, message):
+        return headline(None, message), details
     summary = [message[: child.end()] + reason, *_original_error(lines)]
     return "\n".join(summary), details
 

@@ -67,7 +67,7 @@ _parse_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
     "--unique-key", metavar="KEY", help="Skip the call if one with this key is waiting or running."
 )
 @click.option("--limit-key", metavar="KEY", help="The key for the job's per-key limits.")
-@click.option("--wait", is_flag=True, help="Wait for the result, as `embedq jobs watch` does.")
+@click.option("--wait", is_flag=True, help="Wait for the result, like `embedq jobs watch ID`.")
 @message_options
 @with_global_options
 def enqueue(
