@@ -23,7 +23,6 @@ from embedq.broker.jobs.failure_handlers import enqueue_handlers
 from embedq.broker.jobs.resumption import finish_commit
 from embedq.broker.jobs.waiters import JobWaiters
 from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
-from embedq.broker.limits.declarations import load_limits
 from embedq.broker.limits.quotas import Quotas
 from embedq.broker.maintenance import Maintenance, SaveCounts
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
@@ -58,6 +57,7 @@ from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import OpenSession, PutPlain
 from embedq.storage.ops.groups import MarkAttemptLimits
+from embedq.storage.read.limits import has_limits
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.rows import Stored
 from embedq.storage.store import Store
@@ -140,8 +140,16 @@ class Engine:
         store.workflows.now_ms = self.now_ms
         store.dead_jobs.before_commit = partial(enqueue_handlers, self)
         self.writer.after_apply = partial(finish_commit, self)
-        load_limits(self)
+        self._load_limits()
         on_fork(self)
+
+    def _load_limits(self) -> None:
+        """Apply the stored limits and quotas. A database without any does not need the limiter."""
+        is_in_use = self.quotas.by_name or any(group.index.limiter for group in self.groups())
+        if is_in_use or self.store.query(has_limits):
+            from embedq.broker.limits.declarations import load_limits  # noqa: PLC0415
+
+            load_limits(self)
 
     def _create_job_state(self) -> None:
         self.job_waiters = JobWaiters()
@@ -684,7 +692,7 @@ class Engine:
         drop_deleted(self)
         for group in self.groups():
             rebuild_index(self, group)
-        load_limits(self)
+        self._load_limits()
         self.deadlines.reset(lease for group in self.groups() for lease in group.leases.values())
         for queue in self.queues.values():
             queue.last = max(queue.last, self.store.last_seq)

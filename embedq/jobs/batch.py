@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from embedq.broker.jobs.batch_calls import BATCH_JOB, BatchArguments, BatchBody
 from embedq.errors import InvalidOption
 from embedq.jobs.call import CallBatch, JobCall
 from embedq.jobs.host import JobBroker
 from embedq.jobs.unique_keys import is_debounced, with_caller
 from embedq.jobs.workflows.children import as_children
+from embedq.storage.read.batches import BATCH_JOB, BatchArguments, BatchBody
 
 #: How long a batch without calls is kept: the default `result_ttl` of one day.
 _EMPTY_TTL_MS: Final = 24 * 3600 * 1000

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from embedq.broker.jobs.batch_calls import BatchBody
 from embedq.names import BATCH_QUEUE
+from embedq.storage.read.batches import BatchBody
 from embedq.storage.read.job_scan import JobFilter
 from embedq.storage.read.jobs import FINAL_STATES, STATES, JobRecord
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
-from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import (
     EmbedqError,
@@ -31,7 +30,6 @@ from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.host import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
-from embedq.jobs.watch_timeout import WatchTimeout
 from embedq.message import Receipt
 from embedq.names import BATCH_QUEUE, check_key
 from embedq.policy import Duration
@@ -45,12 +43,14 @@ from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB, job_in
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.broker import redactor as redaction
+    from embedq.broker import dead_letters, redactor as redaction
     from embedq.broker.backend import Backend
     from embedq.broker.jobs import signal_keys, suspension, waiting
-    from embedq.jobs import context as job_context, failures
+    from embedq.jobs import context as job_context, failures, watch_timeout
     from embedq.jobs.encoding import results, signals
 else:
+    watch_timeout = lazy_module("embedq.jobs.watch_timeout", globals())
+    dead_letters = lazy_module("embedq.broker.dead_letters", globals())
     signal_keys = lazy_module("embedq.broker.jobs.signal_keys", globals())
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
@@ -233,13 +233,17 @@ class JobHandle(Serializable, Generic[R]):
             TimeoutError: The job has not finished. It is not cancelled.
             UsageError: See `result`.
         """
-        return self._watch(WatchTimeout(self._broker.holder.runtime, _seconds(timeout)))
+        return self._watch(
+            watch_timeout.WatchTimeout(self._broker.holder.runtime, _seconds(timeout))
+        )
 
     def awatch(self, timeout: Duration | None = None) -> AsyncGenerator[JobStatus, None]:
         """Async variant of `watch`, for `async for`. It occupies no thread while it waits."""
-        return self._awatch(WatchTimeout(self._broker.holder.runtime, _seconds(timeout)))
+        return self._awatch(
+            watch_timeout.WatchTimeout(self._broker.holder.runtime, _seconds(timeout))
+        )
 
-    def _watch(self, timeout: WatchTimeout) -> Generator[JobStatus, None, None]:
+    def _watch(self, timeout: watch_timeout.WatchTimeout) -> Generator[JobStatus, None, None]:
         record = self._record(timeout.deadline)
         if job_in(CURRENT_JOB) is not None and not timeout.has_passed:
             self._warn_of_deadlock(record)
@@ -252,7 +256,9 @@ class JobHandle(Serializable, Generic[R]):
                 self._wait_for_change(record, deadline)
             yield self._status_of(record)
 
-    async def _awatch(self, timeout: WatchTimeout) -> AsyncGenerator[JobStatus, None]:
+    async def _awatch(
+        self, timeout: watch_timeout.WatchTimeout
+    ) -> AsyncGenerator[JobStatus, None]:
         from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
         record = await self._arecord(timeout.deadline)
@@ -358,7 +364,7 @@ class JobHandle(Serializable, Generic[R]):
             return False
         backend = self._broker.backend
         ids = (backend.ids.encode(record.seq),)
-        letter = DeadLetterFilter(ids, group=JOB_GROUP, report_skipped=True)
+        letter = dead_letters.DeadLetterFilter(ids, group=JOB_GROUP, report_skipped=True)
         with suppress(UnknownMessage):  # another process has redriven or purged it
             return any(seq > 0 for seq in backend.admin.redrive(record.queue, letter, "program"))
         return False

@@ -9,7 +9,6 @@ from embedq.broker.dispositions import Nack
 from embedq.broker.idempotence import RequestLog
 from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.broker.jobs import run_now
-from embedq.broker.jobs.batch_calls import BATCH_JOB, BatchArguments, BatchBody
 from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.successors import KeyHead
@@ -19,6 +18,7 @@ from embedq.ipc.rpc import RECORDED_METHODS, method_specs
 from embedq.lifecycle import Reason
 from embedq.message import Draft, ErrorInfo
 from embedq.storage.ops import decode_put_results
+from embedq.storage.read.batches import BATCH_JOB, BatchArguments, BatchBody
 from embedq.storage.read.exported_journals import Journal
 from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.job_logs import LogChunk, LogLine, encode_lines

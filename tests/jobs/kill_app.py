@@ -109,7 +109,7 @@ def plant_faults():
     messages.replace_waiting = lambda tx, queue, row, *_: None
     debounce.blocking_predecessors = lambda *_, **__: {}
 
-    def set_limits(self, queue: str, group: str, limits: list) -> None:
+    def set_limits(self, queue: str, group: str, limits: list, quotas: dict) -> None:
         pass
 
     Admin.set_limits = set_limits

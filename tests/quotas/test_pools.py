@@ -36,13 +36,15 @@ def only_call():
 
 def work(cost: int) -> int:
     with only_call():
-        time.sleep(0.005)
+        for _ in range(5):  # gives another call the chance to overlap
+            time.sleep(0.001)
     return cost
 
 
 async def async_work(cost: int) -> int:
     with only_call():
-        await asyncio.sleep(0.005)
+        for _ in range(5):
+            await asyncio.sleep(0.001)
     return cost
 
 
@@ -117,7 +119,7 @@ def run_host():
     broker, _ = load(role="host")
     with broker:
         (folder() / "ready").touch()
-        time.sleep(TIMEOUT_S)
+        threading.Event().wait(TIMEOUT_S)  # until the test kills this process
 
 
 def test_usage_values_and_holds_survive_a_kill_of_the_host(job_folder, location, monkeypatch):

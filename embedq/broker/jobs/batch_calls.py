@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 import msgspec
 
@@ -21,33 +20,10 @@ from embedq.payload import JSON
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Op
 from embedq.storage.ops.batches import OpenBatch
-from embedq.storage.read.batches import BATCH_WAIT
+from embedq.storage.read.batches import BATCH_WAIT, BatchBody
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.rows import Row
 from embedq.storage.writer import Task
-
-#: The job name of every batch.
-BATCH_JOB: Final = "embedq.batch"
-
-
-class BatchArguments(msgspec.Struct, frozen=True):
-    """What lists display of a batch: the number of its calls by job name."""
-
-    calls: dict[str, int]
-
-
-class BatchBody(msgspec.Struct, frozen=True):
-    """The message body of a batch, which has the form of a job call."""
-
-    job: str
-    kwargs: BatchArguments
-    result_ttl_ms: int
-    #: For each call, the index of its job in `kwargs.calls`. It is empty if there is only one job.
-    order: list[int]
-
-    def job_at(self, position: int) -> int:
-        """Return the index of a call's job in `kwargs.calls`."""
-        return self.order[position] if self.order else 0
 
 
 def enqueue_batch(engine: Core, body: BatchBody, children: Children) -> int:

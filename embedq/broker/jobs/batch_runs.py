@@ -14,7 +14,6 @@ from embedq.broker.claim import ClaimRequest, run_claim
 from embedq.broker.core import CompositeTask, Core
 from embedq.broker.dead_letters import RedriveTask
 from embedq.broker.dispositions import RELEASED, AckWithResult, Disposition, Rejected
-from embedq.broker.jobs.batch_calls import BATCH_JOB, BatchBody
 from embedq.broker.jobs.suspension import Opening, WaitRequest, open_waits
 from embedq.broker.jobs.tasks import finish_cleanup
 from embedq.broker.registry import find_group
@@ -25,7 +24,7 @@ from embedq.message import ErrorInfo
 from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import CheckWaits, LinkChildren, Op, OpenWait
 from embedq.storage.read import batches, journal, repetition, workflows
-from embedq.storage.read.batches import BATCH_WAIT
+from embedq.storage.read.batches import BATCH_JOB, BATCH_WAIT, BatchBody
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.workflows import WaitRecord
 from embedq.storage.writer import Task

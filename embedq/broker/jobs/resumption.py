@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.run_now import run_now
-from embedq.broker.jobs.watchers import wake_watchers
 from embedq.broker.purge import PurgeTask
 from embedq.broker.ready import Entry
 from embedq.broker.state import QueueState
@@ -15,6 +14,12 @@ from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import ExpireWaits, ForgetCancellations, Op, SaveCancellation
 from embedq.storage.ops.journal import RequestCleanup
 from embedq.storage.read import jobs as job_queries, journal, workflows as workflow_queries
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.broker.jobs import watchers
+else:
+    watchers = lazy_module("embedq.broker.jobs.watchers", globals())
 
 #: The children that one commit cancels.
 _CANCEL_BATCH: Final = 500
@@ -27,7 +32,7 @@ def finish_commit(engine: Core, ops: Sequence[Op]) -> None:
         store.dead_jobs.after_commit.pop()()
     tracker = store.workflows
     if engine.job_watchers.callbacks:
-        wake_watchers(engine, ops)
+        watchers.wake_watchers(engine, ops)
     tracker.changed.clear()
     if tracker.next_due is not None:
         engine.maintenance.wake_at(tracker.next_due)

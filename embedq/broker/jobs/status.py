@@ -15,14 +15,14 @@ from embedq.message import ErrorInfo, for_display
 from embedq.storage.read.jobs import FINAL_STATES, JobProgress, JobRecord, JobState
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.storage.rows import REDRIVEN_FROM
-from embedq.support.child_errors import split_child_error
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 
 if TYPE_CHECKING:
     from embedq.broker import crash_reports
-    from embedq.support import stored_result
+    from embedq.support import child_errors, stored_result
 else:
+    child_errors = lazy_module("embedq.support.child_errors", globals())
     stored_result = lazy_module("embedq.support.stored_result", globals())
     crash_reports = lazy_module("embedq.broker.crash_reports", globals())
 
@@ -232,7 +232,7 @@ def job_status(record: JobRecord, ids: MessageIds) -> JobStatus:
         ],
         result=msgspec.json.decode(stored_result.plain_json(record.result or b"null")),
         error=latest_error(record),
-        reason=split_child_error(record.reason.removesuffix(": "))[0],
+        reason=child_errors.split_child_error(record.reason.removesuffix(": "))[0],
         duration_s=_duration_s(record),
         failures=[
             FailedAttempt(

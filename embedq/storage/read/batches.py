@@ -1,4 +1,4 @@
-"""Read the outcomes of the calls of a batch."""
+"""The stored body of a batch, and the outcomes of its calls."""
 
 from __future__ import annotations
 
@@ -12,6 +12,28 @@ from embedq.storage.read.workflows import ChildFailure, child_page, get_wait
 
 #: The name of the only wait of a batch.
 BATCH_WAIT: Final = "calls"
+#: The job name of every batch.
+BATCH_JOB: Final = "embedq.batch"
+
+
+class BatchArguments(msgspec.Struct, frozen=True):
+    """What lists display of a batch: the number of its calls by job name."""
+
+    calls: dict[str, int]
+
+
+class BatchBody(msgspec.Struct, frozen=True):
+    """The message body of a batch, which has the form of a job call."""
+
+    job: str
+    kwargs: BatchArguments
+    result_ttl_ms: int
+    #: For each call, the index of its job in `kwargs.calls`. It is empty if there is only one job.
+    order: list[int]
+
+    def job_at(self, position: int) -> int:
+        """Return the index of a call's job in `kwargs.calls`."""
+        return self.order[position] if self.order else 0
 
 
 class BatchPage(msgspec.Struct, frozen=True):

@@ -40,6 +40,12 @@ def stored_limits(connection: Connection) -> dict[int, str]:
     )
 
 
+def has_limits(connection: Connection) -> bool:
+    """Return whether a group has limits, or a quota has values."""
+    quota = connection.execute("SELECT 1 FROM quota LIMIT 1").fetchone()
+    return quota is not None or bool(stored_limits(connection))
+
+
 def stored_limits_by_queue(connection: Connection) -> list[tuple[str, str]]:
     """Return the queue name and the encoded limits of each group that has any."""
     return connection.execute(
