@@ -10,10 +10,11 @@ import signal
 import subprocess
 import sys
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from embedq import NoHost
 from embedq.broker.dispositions import NOT_REPEATED
 from tests import processes
 from tests.jobs import deploy
@@ -70,6 +71,7 @@ class Deployment:
     def run_round(self, number, fault):
         """Inject one fault, and wait until every call has a result or is a dead letter."""
         self._start_applications()
+        wait_until(self._is_hosted, interval=_POLL_S)
         block, prefix = deploy.folder() / "block", f"{number}-"
         block.touch()
         handles = self._enqueue(prefix, ["blocked"] * _BLOCKED_CALLS)
@@ -100,6 +102,12 @@ class Deployment:
                 name = f"{prefix}{job.name}-{index}-{kind}"
                 calls[name] = job.call(name)
         return dict(zip(calls, self._broker.jobs.enqueue_many(calls.values()), strict=True))
+
+    def _is_hosted(self):
+        """On a busy machine, a client's first call can time out before a host has started."""
+        with suppress(NoHost):
+            return self._broker.backend is not None
+        return False
 
     def _host_pid(self):
         return next((each.pid for each in self._broker.workers() if each.route == "host"), None)
