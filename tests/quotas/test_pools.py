@@ -4,7 +4,6 @@ import asyncio
 import multiprocessing
 import os
 import threading
-import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -14,6 +13,7 @@ from embedq import Broker, RetryPolicy
 from tests.jobs.deploy import LOCATION, VARIABLE, declare_in_worker, deploy, folder, load
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
+from tests.quotas import simulated_work
 
 pytestmark = pytest.mark.slow
 
@@ -36,15 +36,13 @@ def only_call():
 
 def work(cost: int) -> int:
     with only_call():
-        for _ in range(5):  # gives another call the chance to overlap
-            time.sleep(0.001)
+        simulated_work.call_api()
     return cost
 
 
 async def async_work(cost: int) -> int:
     with only_call():
-        for _ in range(5):
-            await asyncio.sleep(0.001)
+        await simulated_work.acall_api()
     return cost
 
 
@@ -119,7 +117,7 @@ def run_host():
     broker, _ = load(role="host")
     with broker:
         (folder() / "ready").touch()
-        threading.Event().wait(TIMEOUT_S)  # until the test kills this process
+        simulated_work.serve_until_killed()
 
 
 def test_usage_values_and_holds_survive_a_kill_of_the_host(job_folder, location, monkeypatch):
