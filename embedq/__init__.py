@@ -75,16 +75,15 @@ from embedq.version import __version__
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
     from embedq.app.folder_watch import WatchedFile
-    from embedq.app.outbox.outbox import Outbox
     from embedq.app.queue import Queue
     from embedq.app.quota import Quota
-    from embedq.broker.delivery import Delivery
-    from embedq.jobs.call import JobCall
+    from embedq.broker.settlement.delivery import Delivery
     from embedq.jobs.context import astep, current_job, step
+    from embedq.jobs.declaring.call import JobCall
+    from embedq.jobs.declaring.job import Job
     from embedq.jobs.handle import JobHandle
-    from embedq.jobs.job import Job
     from embedq.jobs.status import JobStatus
-    from embedq.jobs.workflow import (
+    from embedq.jobs.workflows.workflow import (
         acontinue_as,
         afirst,
         agather,
@@ -97,9 +96,10 @@ if TYPE_CHECKING:
         sleep,
         wait_for,
     )
+    from embedq.outbox.outbox import Outbox
     from embedq.storage.read.outbox import OutboxStatus
-    from embedq.workers.batches import Batch
-    from embedq.workers.running_job import JobLogFilter
+    from embedq.workers.calling.batches import Batch
+    from embedq.workers.reporting.running_job import JobLogFilter
 
 
 __all__ = [
@@ -204,33 +204,33 @@ __all__ = [
 ]
 
 _LAZY = {
-    "Batch": "embedq.workers.batches",
+    "Batch": "embedq.workers.calling.batches",
     "Broker": "embedq.app.broker",
-    "Delivery": "embedq.broker.delivery",
-    "Outbox": "embedq.app.outbox.outbox",
+    "Delivery": "embedq.broker.settlement.delivery",
+    "Outbox": "embedq.outbox.outbox",
     "OutboxStatus": "embedq.storage.read.outbox",
     "Queue": "embedq.app.queue",
     "Quota": "embedq.app.quota",
     "WatchedFile": "embedq.app.folder_watch",
-    "Job": "embedq.jobs.job",
-    "JobCall": "embedq.jobs.call",
+    "Job": "embedq.jobs.declaring.job",
+    "JobCall": "embedq.jobs.declaring.call",
     "JobHandle": "embedq.jobs.handle",
-    "JobLogFilter": "embedq.workers.running_job",
+    "JobLogFilter": "embedq.workers.reporting.running_job",
     "JobStatus": "embedq.jobs.status",
     "astep": "embedq.jobs.context",
     "current_job": "embedq.jobs.context",
     "step": "embedq.jobs.context",
-    "acontinue_as": "embedq.jobs.workflow",
-    "continue_as": "embedq.jobs.workflow",
-    "afirst": "embedq.jobs.workflow",
-    "first": "embedq.jobs.workflow",
-    "agather": "embedq.jobs.workflow",
-    "asleep": "embedq.jobs.workflow",
-    "await_for": "embedq.jobs.workflow",
-    "gather": "embedq.jobs.workflow",
-    "patched": "embedq.jobs.workflow",
-    "sleep": "embedq.jobs.workflow",
-    "wait_for": "embedq.jobs.workflow",
+    "acontinue_as": "embedq.jobs.workflows.workflow",
+    "continue_as": "embedq.jobs.workflows.workflow",
+    "afirst": "embedq.jobs.workflows.workflow",
+    "first": "embedq.jobs.workflows.workflow",
+    "agather": "embedq.jobs.workflows.workflow",
+    "asleep": "embedq.jobs.workflows.workflow",
+    "await_for": "embedq.jobs.workflows.workflow",
+    "gather": "embedq.jobs.workflows.workflow",
+    "patched": "embedq.jobs.workflows.workflow",
+    "sleep": "embedq.jobs.workflows.workflow",
+    "wait_for": "embedq.jobs.workflows.workflow",
 }
 
 __getattr__ = lazy_getattr(__name__, _LAZY)

@@ -16,7 +16,8 @@ import pytest
 if TYPE_CHECKING:
     from embedq.testing import Sandbox
 
-#: `embedq.app.django_test_run` reads it, because this package must not import embedq in every run.
+#: `embedq.node.django_test_run` reads it, because this package must not import embedq in every
+#: run.
 _has_pytest_django = False
 
 

@@ -6,7 +6,7 @@ The arrows and their labels come from the transition table. This module only pos
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from embedq.lifecycle import Transition
+from embedq.envelope.lifecycle import Transition
 
 _START: Final = "start"
 _END: Final = "removed"
@@ -107,7 +107,7 @@ def state_diagram(transitions: Iterable[Transition]) -> str:
     return f"""\
 <svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{_HEIGHT}" \
 viewBox="0 0 {_WIDTH} {_HEIGHT}">
-<!-- Generated from embedq/lifecycle.py by tools/gendocs.py. Do not edit. -->
+<!-- Generated from embedq/envelope/lifecycle.py by tools/gendocs.py. Do not edit. -->
 <style>
 text {{ font: 13px Menlo, Consolas, "Liberation Mono", monospace; fill: #1a1f2c; }}
 .name {{ font-size: 15px; font-weight: bold; text-anchor: middle; }}

@@ -19,9 +19,11 @@ import click  # noqa: E402
 
 from docs_diagram import state_diagram  # noqa: E402
 from docs_signatures import fields_of, property_of, signature_of  # noqa: E402
-from embedq import catalogue, decisions, errors, lifecycle, limits  # noqa: E402
+from embedq import decisions, errors, limits  # noqa: E402
 from embedq.cli import exits, program  # noqa: E402
+from embedq.envelope import lifecycle  # noqa: E402
 from embedq.net import limits as net_limits  # noqa: E402
+from embedq.telemetry import catalogue  # noqa: E402
 
 FIX: Final = "python3 tools/gendocs.py"
 _ABSENT: Final = "-"
@@ -120,7 +122,7 @@ def render_lifecycle() -> str:
     rows = [(event, ", ".join(names), *rest) for (event, *rest), names in sources.items()]
     return _page(
         "Message lifecycle",
-        "embedq/lifecycle.py",
+        "embedq/envelope/lifecycle.py",
         "A message has one state in each consumer group. `-` means that it does not exist.",
         _table(("state", "meaning"), [(f"`{s}`", states[s.name]) for s in lifecycle.State]),
         "## Transitions",
@@ -220,7 +222,7 @@ def render_events() -> str:
     ]
     return _page(
         "Events",
-        "embedq/catalogue.py",
+        "embedq/telemetry/catalogue.py",
         "`broker.on(name, listener)` calls `listener(notice)` for each event, in order, on a "
         "dedicated thread. The name `*` selects all events. A notice has `name`, `at` (Unix "
         "time), `fields` and `text`.",

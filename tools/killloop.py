@@ -136,7 +136,7 @@ def quick_starts() -> Iterator[None]:
     with tempfile.TemporaryDirectory() as compiled:
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
         os.environ["PYTHONPYCACHEPREFIX"] = compiled
-        modules = "embedq.workers.worker_process, embedq.ipc.host.server, embedq.app.broker"
+        modules = "embedq.workers.child.worker_process, embedq.ipc.host.server, embedq.app.broker"
         subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=ROOT, check=True)
         try:
             yield

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from embedq.broker.monitoring.history import JobStats, QueueInterval
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.monitoring.streams import StreamStatus
-    from embedq.ids import MessageIds
+    from embedq.envelope.ids import MessageIds
     from embedq.storage.read.batches import BatchPage
     from embedq.storage.read.job_logs import AttemptLines
     from embedq.storage.read.job_scan import JobFilter, ScanResult

@@ -12,7 +12,7 @@ from embedq.errors import QuotaNotFound, short_repr
 
 if TYPE_CHECKING:
     from embedq.access.view import View
-    from embedq.broker.redactor import Redactor
+    from embedq.broker.redaction.redactor import Redactor
 
 
 def require_quota(view: View, name: str) -> None:

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from embedq.access.host_view import HostView
 from embedq.access.observer import NO_RESPONSE, Connect
 from embedq.access.queries import StoreQueries
+from embedq.envelope.ids import SEQ_MAX
 from embedq.errors import GroupNotFound, QueueNotFound, StorageError, WrongVersion, copy_error
-from embedq.ids import SEQ_MAX
 from embedq.ipc.runtime_dir import find_host
 from embedq.storage.ownership import find_owner
 from embedq.storage.read import browse, job_scan, jobs
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from embedq.broker.limits import quota_status as quotas
     from embedq.broker.monitoring import counts_report, history, streams
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
-    from embedq.broker.redaction import Redact
+    from embedq.broker.redaction.redaction import Redact
     from embedq.storage.database import Connection
     from embedq.storage.disk.lockfile import Owner
     from embedq.storage.read.timeline import TimelineRecord

@@ -15,7 +15,7 @@ from embedq.ipc.runtime_dir import find_host
 
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
-    from embedq.broker.redaction import Redact
+    from embedq.broker.redaction.redaction import Redact
     from embedq.clock import Clock
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.storage.connection import Durability

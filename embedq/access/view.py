@@ -22,7 +22,7 @@ from embedq.access.store_view import StoreView
 from embedq.storage.read.reuse import reusing_connections
 
 if TYPE_CHECKING:
-    from embedq.broker.redaction import Redact
+    from embedq.broker.redaction.redaction import Redact
     from embedq.clock import Clock
 
 __all__ = ["HostView", "StoreView", "View", "detached_view", "open_view", "reusing_connections"]

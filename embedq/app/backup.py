@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 
-from embedq.app.backend import BackendHolder
-from embedq.app.host import Host
 from embedq.app.options import check_flag
 from embedq.errors import InvalidOption, invalid_value
+from embedq.node.backend import BackendHolder
+from embedq.node.host import Host
 from embedq.storage.backup import BackupReport
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.support.database_url import parse_url

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec.structs import replace
 
 from embedq import tracing
-from embedq.app.backend import BackendHolder
 from embedq.app.options import PutOptions, make_draft, timeout_seconds
 from embedq.errors import QueueNotFound
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
+from embedq.node.backend import BackendHolder
 from embedq.payload import JSON
 from embedq.policy import Duration
 
 if TYPE_CHECKING:
-    from embedq.app.outbox.registry import Outboxes
     from embedq.broker.backend import Backend, QueueHandle
-    from embedq.jobs.host import Batches
+    from embedq.jobs.interfaces import Batches
+    from embedq.outbox.registry import Outboxes
 
 _Drafts = list[tuple["QueueHandle", list[Draft]]]
 

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from embedq.errors import InvalidPayload
 from embedq.payload import BYTES, JSON, TEXT, decode, encode, encode_error, unsupported_type
+from embedq.serialization.loss_screen import Verdict, screen_for
+from embedq.serialization.losses import BinaryAsTextError, LostKeyError, losses
+from embedq.serialization.roundtrip import RoundTripError
 from embedq.support.imports import imported_module
-from embedq.support.loss_screen import Verdict, screen_for
-from embedq.support.losses import BinaryAsTextError, LostKeyError, losses
-from embedq.support.roundtrip import RoundTripError
 from embedq.support.type_hints import class_of, field_names, plain_members
 
 _UNDECODABLE: Final = object()

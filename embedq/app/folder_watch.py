@@ -21,19 +21,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.app.options import Encoder, check_flag
-from embedq.app.settings import expand_home
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import EmbedqError, invalid_value
 from embedq.message import Draft
+from embedq.node.settings import expand_home
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, is_in_use, is_junction, open_descriptor
 from embedq.policy import Duration
 from embedq.workers.services import ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
-    from embedq.app.backend import BackendHolder
     from embedq.broker.backend import Backend
     from embedq.broker.monitoring.stats import QueueStats
-    from embedq.workers.file_watcher import FileWatcher
+    from embedq.node.backend import BackendHolder
+    from embedq.workers.watching.file_watcher import FileWatcher
 
 _log = logging.getLogger("embedq")
 
@@ -242,7 +242,7 @@ class FolderWatch:
 
         Raises OSError if the folder does not exist.
         """
-        from embedq.workers.file_watcher import FileWatcher  # noqa: PLC0415  # loads watchdog
+        from embedq.workers.watching.file_watcher import FileWatcher  # noqa: PLC0415  # loads watchdog
 
         status = os.stat(self._root)  # noqa: PTH116
         inode = (status.st_dev, status.st_ino)

@@ -20,8 +20,8 @@ from embedq.support.locks import LazyRLock
 from embedq.workers.services import ServiceFactory
 
 if TYPE_CHECKING:
-    from embedq.app.backend import BackendHolder
     from embedq.broker.backend import Backend
+    from embedq.node.backend import BackendHolder
     from embedq.workers.manager import ConsumerManager
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from embedq.app.options import make_draft
 from embedq.broker.limits.options import JOB_HEADER, KEY_HEADER
 from embedq.errors import QueueNotFound
-from embedq.jobs.unique_keys import merge_options
+from embedq.jobs.declaring.unique_keys import merge_options
 from embedq.payload import JSON
 
 if TYPE_CHECKING:

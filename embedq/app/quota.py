@@ -21,8 +21,8 @@ from embedq.policy import Duration
 from embedq.support.unknown_names import check_known
 
 if TYPE_CHECKING:
-    from embedq.app.backend import BackendHolder
     from embedq.broker.admin import Admin
+    from embedq.node.backend import BackendHolder
 
 _STATUS_KEYS: Final = 20
 

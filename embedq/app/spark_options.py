@@ -11,9 +11,9 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from embedq.app.backend import BackendHolder
 from embedq.errors import InvalidOption, invalid_value
 from embedq.ipc.address import check_key_location
+from embedq.node.backend import BackendHolder
 from embedq.support.imports import imported_module
 
 _OPTION_NAME: Final = re.compile("[A-Za-z][A-Za-z0-9.]*")

@@ -14,7 +14,7 @@ from embedq.errors import InvalidOption, invalid_value
 from embedq.limits import LIMITS
 from embedq.names import STREAM_QUEUE_PREFIX, is_stream_queue
 from embedq.policy import RetryPolicy
-from embedq.workers.signature import describe_handler
+from embedq.workers.consumer.signature import describe_handler
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker

@@ -16,19 +16,10 @@ Modules by subject:
 
 - The engine and its state: `host`, `engine`, `core`, `state`, `batching`.
 - Interfaces for hosts and clients: `backend`, `admin`, `aio`, `async_variant`.
-- Queues and groups: `registry`, `queue_defaults`, `deletion`, `group_starts`, `group_removal`,
-  `offsets`.
-- Puts: `put`, `multi_put`, `encoding`, `debounce`, `staging`, `outbox`.
-- Calls that a client resends: `idempotence`, `call_records`.
-- Delivery order: `ready`, `refill`, `scan_starts`, `successors`, `limits`.
-- Claims and leases: `claim`, `single`, `large_bodies`, `leases`, `prefetched`, `recalls`.
-- Settlement: `delivery`, `dispositions`, `settle`, `acks`.
-- Retries and dead letters: `retries`, `attempt_limits`, `declared_limits`, `dead_letters`,
-  `imported`.
-- Recovery after a crash: `lease_recovery`, `interruptions`, `crash_reports`.
-- Maintenance and removal of messages: `maintenance`, `expiry`, `purge`, `gaps`.
-- Waiting: `join`, `idle`, `stalls`, `exit_waits`, `store_waits`.
+- The life of a message, in order: `queues`, `puts`, `limits`, `claims`, `dispositions`,
+  `settlement`, `dead_letters`, `maintenance`.
+- Crashes and resent calls: `recovery`.
+- Joins and stalls: `waiting`.
 - Jobs, schedules and supervised streams: `jobs`, `streams`.
-- Statistics and logs: `monitoring`, `failure_log`.
-- Redaction of secrets: `redaction`, `redaction_rules`, `redactor`.
+- Statistics, logs and the secrets in them: `monitoring`, `redaction`.
 """

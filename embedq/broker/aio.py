@@ -12,8 +12,7 @@ from typing import TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 from zlib import crc32
 
-from embedq.broker import stalls
-from embedq.broker.claim import (
+from embedq.broker.claims.claim import (
     ClaimRequest,
     abandon_claim,
     abandon_wait,
@@ -21,16 +20,21 @@ from embedq.broker.claim import (
     deliverable_leases,
     settle_undeliverable,
 )
+from embedq.broker.claims.leases import leases_by_group
+from embedq.broker.claims.refill import refill_index
 from embedq.broker.core import HANDLER_OF, Core
-from embedq.broker.encoding import body_too_large, check_batch, check_drafts
-from embedq.broker.idempotence import ExclusiveIdempotentRowsPut, IdempotentRowsPut, RequestLog
-from embedq.broker.idle import IdleState, IdleWait, Target
-from embedq.broker.leases import leases_by_group
-from embedq.broker.multi_put import MultiQueueRequest
-from embedq.broker.put import BoundedPut, PlainPut, PutRequest, needs_recount, queue_full
-from embedq.broker.refill import refill_index
-from embedq.broker.retries import CrashTask
+from embedq.broker.puts.encoding import body_too_large, check_batch, check_drafts
+from embedq.broker.puts.multi_put import MultiQueueRequest
+from embedq.broker.puts.put import BoundedPut, PlainPut, PutRequest, needs_recount, queue_full
+from embedq.broker.recovery.idempotence import (
+    ExclusiveIdempotentRowsPut,
+    IdempotentRowsPut,
+    RequestLog,
+)
+from embedq.broker.settlement.retries import CrashTask
 from embedq.broker.state import Lease, QueueState, Waiter, Waiters
+from embedq.broker.waiting import stalls
+from embedq.broker.waiting.idle import IdleState, IdleWait, Target
 from embedq.errors import EmbedqError, copy_error
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.storage.ops import PutPlain, rows_put_result

@@ -9,15 +9,15 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from embedq.broker.claim import ClaimResult
+from embedq.broker.claims.claim import ClaimResult
 from embedq.broker.core import Core
-from embedq.broker.settle import SettlePairs
+from embedq.broker.settlement.settle import SettlePairs
 from embedq.broker.state import GroupUse, Lease, LivenessCheck, Waiter
-from embedq.events import Events
-from embedq.ids import MessageIds
+from embedq.envelope.ids import MessageIds
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
 from embedq.policy import QueuePolicy
+from embedq.telemetry.events import Events
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin

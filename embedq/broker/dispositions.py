@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import InvalidOption, StorageError, short_repr
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 
 #: The default `moved_by` value of a message that was rejected by id.

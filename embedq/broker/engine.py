@@ -9,35 +9,35 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, Self
 from zlib import crc32
 
-from embedq.broker import queue_defaults, registry
-from embedq.broker.acks import AckTask, ReleaseTask
-from embedq.broker.attempt_limits import JobLimits
-from embedq.broker.claim import ClaimRequest, ClaimResult, ClaimTask, run_claim
+from embedq.broker.claims.claim import ClaimRequest, ClaimResult, ClaimTask, run_claim
+from embedq.broker.claims.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
+from embedq.broker.claims.prefetched import Prefetched
+from embedq.broker.claims.recalls import Recalls
+from embedq.broker.claims.refill import rebuild_index
+from embedq.broker.claims.single import AckOneTask, claim_one
 from embedq.broker.core import HANDLER_OF, ExclusiveOpsTask
-from embedq.broker.crash_reports import host_crash_summary
-from embedq.broker.declared_limits import DeclaredLimits
-from embedq.broker.deletion import drop_deleted
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
-from embedq.broker.encoding import body_too_large, check_batch, check_drafts, row_from_draft
 from embedq.broker.jobs.failure_handlers import enqueue_handlers
 from embedq.broker.jobs.resumption import finish_commit
 from embedq.broker.jobs.waiters import JobWaiters
-from embedq.broker.leases import Deadlines, PendingReleases, RecoveredLeases, counter_before
 from embedq.broker.limits.quotas import Quotas
-from embedq.broker.maintenance import Maintenance, SaveCounts
+from embedq.broker.maintenance.maintenance import Maintenance, SaveCounts
+from embedq.broker.maintenance.purge import cancel_messages
 from embedq.broker.monitoring.consumer_metrics import MetricsRegistry
 from embedq.broker.monitoring.processes import ProcessRegistry
 from embedq.broker.monitoring.recorder import HistoryRecorder
-from embedq.broker.multi_put import MultiQueueRequest
-from embedq.broker.prefetched import Prefetched
-from embedq.broker.purge import cancel_messages
-from embedq.broker.put import PlainPut, RowsPut, put_bounded, run_put
-from embedq.broker.recalls import Recalls
-from embedq.broker.redaction import Redact, safe_redactor
-from embedq.broker.refill import rebuild_index
-from embedq.broker.retries import expire_leases
-from embedq.broker.settle import Settlement, SettlePairs, settle_by_seq
-from embedq.broker.single import AckOneTask, claim_one
+from embedq.broker.puts.encoding import body_too_large, check_batch, check_drafts, row_from_draft
+from embedq.broker.puts.multi_put import MultiQueueRequest
+from embedq.broker.puts.put import PlainPut, RowsPut, put_bounded, run_put
+from embedq.broker.queues import queue_defaults, registry
+from embedq.broker.queues.deletion import drop_deleted
+from embedq.broker.recovery.crash_reports import host_crash_summary
+from embedq.broker.redaction.redaction import Redact, safe_redactor
+from embedq.broker.settlement.acks import AckTask, ReleaseTask
+from embedq.broker.settlement.attempt_limits import JobLimits
+from embedq.broker.settlement.declared_limits import DeclaredLimits
+from embedq.broker.settlement.retries import expire_leases
+from embedq.broker.settlement.settle import Settlement, SettlePairs, settle_by_seq
 from embedq.broker.state import (
     GroupState,
     KeyTail,
@@ -48,10 +48,9 @@ from embedq.broker.state import (
     Waiter,
 )
 from embedq.clock import Clock, SystemClock, parse_duration
+from embedq.envelope.ids import MessageIds
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import ForkedBroker, GroupNotFound, StaleLease, StoreClosed
-from embedq.events import Counts, Events
-from embedq.ids import MessageIds
-from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS, Limits
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.policy import QueuePolicy
@@ -63,6 +62,7 @@ from embedq.storage.rows import Stored
 from embedq.storage.store import Store
 from embedq.storage.writer import Task, Writer
 from embedq.support.fork import on_fork
+from embedq.telemetry.events import Counts, Events
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
@@ -446,7 +446,7 @@ class Engine:
             prefetch: The progress record of a consumer that starts the messages later. The claim
                 then never waits, and is empty if the queue does not allow prefetching now.
             tails: Claim only the successors of these leases. Requires a timeout of 0.
-            limit_bytes: Claim fewer messages if they are large; see `embedq.broker.large_bodies`.
+            limit_bytes: Claim fewer messages if they are large; see `claims.large_bodies`.
 
         Returns:
             The new leases, and the leases in `pairs` that were stale.
@@ -781,7 +781,7 @@ class Engine:
 
 
 def _successor_claim(tails: Sequence[KeyTail]) -> Callable[..., ClaimTask]:
-    from embedq.broker.successors import LeaseSuccessorsTask  # noqa: PLC0415  # lazy import
+    from embedq.broker.claims.successors import LeaseSuccessorsTask  # noqa: PLC0415  # lazy import
 
     return partial(LeaseSuccessorsTask, tails)
 

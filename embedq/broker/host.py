@@ -6,8 +6,8 @@ import os
 from collections.abc import Collection
 
 from embedq.broker.engine import Engine
-from embedq.broker.lease_recovery import expect_sessions
-from embedq.broker.queue_defaults import set_initial_defaults
+from embedq.broker.queues.queue_defaults import set_initial_defaults
+from embedq.broker.recovery.lease_recovery import expect_sessions
 from embedq.clock import Clock, SystemClock
 from embedq.limits import LIMITS, Limits, queue_defaults_of
 from embedq.storage.connection import Durability

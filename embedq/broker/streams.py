@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Literal, cast
 
 from msgspec.structs import replace
 
-from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import HANDLER_OF, Core, StoreOnlyTask
-from embedq.broker.deletion import delete_queue
 from embedq.broker.jobs.tasks import commit_fenced
 from embedq.broker.monitoring.stats import ensure_exact_counts
 from embedq.broker.monitoring.streams import StreamStatus, stream_not_found, stream_statuses
-from embedq.broker.registry import get_queue
+from embedq.broker.queues.deletion import delete_queue
+from embedq.broker.queues.registry import get_queue
+from embedq.broker.recovery.call_records import commit_recorded
 from embedq.errors import UsageError
 from embedq.names import STREAM_QUEUE_PREFIX, is_stream_queue
 from embedq.storage.ops.streams import SaveStream

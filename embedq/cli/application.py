@@ -17,7 +17,7 @@ from embedq.app.broker import Broker, all_brokers
 from embedq.errors import UsageError
 from embedq.platform.shell import quote
 from embedq.support.imports import imported_module
-from embedq.workers import origin
+from embedq.workers.child import origin
 
 _HINT: Final = "pass the module and the name of its broker, such as shop.queues:broker"
 

@@ -21,11 +21,11 @@ from embedq.support.database_url import without_credentials
 if TYPE_CHECKING:
     from embedq.access.records import StoredQueue
     from embedq.access.view import StoreView, View
-    from embedq.app.settings import Settings
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.engine import Engine
-    from embedq.broker.redaction import Redact
-    from embedq.broker.redactor import Redactor, RuleSource
+    from embedq.broker.redaction.redaction import Redact
+    from embedq.broker.redaction.redactor import Redactor, RuleSource
+    from embedq.node.settings import Settings
 
 _REDACT_FUNCTION: Final = "EMBEDQ_REDACT_FUNCTION"
 
@@ -39,7 +39,7 @@ _IN_MEMORY: Final = "commands cannot use an in-memory database"
 
 def load_settings(common: GlobalOptions, name: str = "--db") -> Settings:
     """Resolve the broker settings. `name` is the option or argument that supplied the path."""
-    from embedq.app.settings import resolve  # noqa: PLC0415
+    from embedq.node.settings import resolve  # noqa: PLC0415
 
     with path_errors(common.db, name):
         return resolve({**common.settings, **({} if common.db is None else {"path": common.db})})
@@ -47,7 +47,7 @@ def load_settings(common: GlobalOptions, name: str = "--db") -> Settings:
 
 def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     """Return a redactor for the rules in a database and the settings of this process."""
-    from embedq.broker.redactor import Redactor  # noqa: PLC0415
+    from embedq.broker.redaction.redactor import Redactor  # noqa: PLC0415
 
     settings = load_settings(common)
     if common.no_redact:
@@ -65,7 +65,7 @@ def output_redactor(
     Programs read JSON and exports, so their data is redacted only on request: with --redact-data
     or the `redact_args` setting.
     """
-    from embedq.broker.redactor import ErrorRedactor  # noqa: PLC0415
+    from embedq.broker.redaction.redactor import ErrorRedactor  # noqa: PLC0415
 
     found = redactor(common, source)
     if found.strict or common.no_redact:

@@ -12,7 +12,7 @@ from embedq.access.records import DeadRow, Stored, StoredQueue
 from embedq.access.view import StoreView
 from embedq.broker.backend import QueueHandle
 from embedq.broker.dead_letters import decode_attempts
-from embedq.broker.redactor import Redactor
+from embedq.broker.redaction.redactor import Redactor
 from embedq.cli import output
 from embedq.cli.formatting import iso, json_message, stored_headers
 from embedq.cli.line_input import BATCH_BYTES, BATCH_LINES

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from embedq.access.journals import LOST_JOURNAL, Journal
-from embedq.broker.imported import ImportedLetter
+from embedq.broker.settlement.imported import ImportedLetter
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidPayload, short_repr
-from embedq.lifecycle import Reason
 from embedq.limits import LIMITS
 from embedq.message import Draft, ErrorInfo, draft
 from embedq.names import check_group_name, check_queue_name

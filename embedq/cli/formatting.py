@@ -10,12 +10,12 @@ import msgspec
 
 from embedq.access.records import Stored
 from embedq.cli.output import json_body
-from embedq.headers import decode_headers
-from embedq.ids import MessageIds
+from embedq.envelope.headers import decode_headers
+from embedq.envelope.ids import MessageIds
 from embedq.payload import content_type
+from embedq.serialization.pydantic_dump import without_marks
 from embedq.support.humanize import ABSENT, age, iso, number, pluralize, size, truncate
 from embedq.support.printable import escape_controls
-from embedq.support.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
     from embedq.message import ErrorInfo

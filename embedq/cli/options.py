@@ -74,7 +74,7 @@ with_global_options = combine(db_option, json_option, pass_global_options)
 
 def log_level_option(default: str) -> Callable[[F], F]:
     """Add --log-level. `default` describes the behaviour without it."""
-    from embedq.workers.console_log import LEVEL_HELP, LEVELS  # noqa: PLC0415
+    from embedq.workers.reporting.console_log import LEVEL_HELP, LEVELS  # noqa: PLC0415
 
     choice = click.Choice(LEVELS, case_sensitive=False)
     return click.option(

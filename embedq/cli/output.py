@@ -19,8 +19,8 @@ from embedq.cli.passwords import mask_passwords
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError
 from embedq.platform.shell import is_closed_pipe, is_terminal
-from embedq.support.log_routing import TextHandler, is_printed
 from embedq.support.printable import escape_controls, log_text
+from embedq.telemetry.log_routing import TextHandler, is_printed
 
 _BAR_WIDTH: Final = 30
 _REDRAW_S: Final = 0.1

@@ -26,7 +26,7 @@ from embedq.cli.output import (
 )
 from embedq.errors import EmbedqError
 from embedq.platform.shell import syntax_problem
-from embedq.support.command_output import keep_loggers_enabled
+from embedq.telemetry.command_output import keep_loggers_enabled
 
 _WIDTH: Final = 100
 #: The command to suggest for a name that other tools use.

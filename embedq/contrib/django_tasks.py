@@ -23,19 +23,19 @@ from django.utils import timezone
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.task_values import TaskCodec, from_json, to_json
 from embedq.decisions import Snooze, snooze_in
+from embedq.envelope.ids import OUTBOX_ID_HEADER
 from embedq.errors import InvalidOption, InvalidPayload, JobNotFound
-from embedq.ids import OUTBOX_ID_HEADER
-from embedq.jobs.at_most_once import record_start
 from embedq.jobs.context import current_job, delivery_token
+from embedq.jobs.declaring.job import AnyJob, positional_names
 from embedq.jobs.encoding.results import Unstorable
-from embedq.jobs.job import AnyJob, positional_names
+from embedq.jobs.running.at_most_once import record_start
 from embedq.jobs.status import to_datetime
 from embedq.message import ErrorInfo
 from embedq.policy import RetryPolicy
 from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 from embedq.support.stored_result import UNSTORED_MESSAGE
-from embedq.workers.signature import inspect_signature
+from embedq.workers.consumer.signature import inspect_signature
 
 _USES_BACKPORT: Final = django.VERSION < (6,) or (
     settings.configured and "django_tasks" in settings.INSTALLED_APPS

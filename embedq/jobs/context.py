@@ -12,10 +12,11 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
 
-from embedq.broker.delivery import CancelToken, Delivery
-from embedq.broker.encoding import truncate_text
 from embedq.broker.jobs.schedules import TICK_HEADER
+from embedq.broker.puts.encoding import truncate_text
+from embedq.broker.settlement.delivery import CancelToken, Delivery
 from embedq.clock import SystemClock
+from embedq.envelope.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.errors import (
     EmbedqError,
     InvalidOption,
@@ -23,21 +24,20 @@ from embedq.errors import (
     invalid_value,
     short_repr,
 )
-from embedq.ids import OUTBOX_ID_HEADER, MessageIds
-from embedq.jobs.attempt import call_store, write_fenced
-from embedq.jobs.cleanup_poll import CleanupPoll
 from embedq.jobs.encoding.step_codecs import step_codec
+from embedq.jobs.running.attempt import call_store, write_fenced
+from embedq.jobs.running.cleanup_poll import CleanupPoll
+from embedq.jobs.running.unknown_threads import check_thread
 from embedq.jobs.status import to_datetime
-from embedq.jobs.unknown_threads import check_thread
 from embedq.jobs.workflows.origins import note_origin, on_call, on_read
 from embedq.jobs.workflows.steps import MISSING, StepCall, check_result, replay_step
 from embedq.jobs.workflows.waits import Waits, reserve_name
 from embedq.policy import RetryPolicy
 from embedq.storage.read.jobs import JobProgress
 from embedq.storage.rows import REDRIVEN_FROM
-from embedq.workers import running_job
-from embedq.workers.hooks import PreserveError
-from embedq.workers.running_job import job_in
+from embedq.workers.hooks.hooks import PreserveError
+from embedq.workers.reporting import running_job
+from embedq.workers.reporting.running_job import job_in
 
 if TYPE_CHECKING:
     from asyncio import Task

@@ -15,8 +15,8 @@ from typing import Any, Final
 from embedq.broker.backend import Backend
 from embedq.broker.limits.options import JOB_HEADER
 from embedq.errors import EmbedqError, InvalidOption
-from embedq.jobs.job import AnyJob
-from embedq.jobs.naming import module_name
+from embedq.jobs.declaring.job import AnyJob
+from embedq.jobs.declaring.naming import module_name
 from embedq.jobs.status import JobStatus
 from embedq.message import draft
 from embedq.payload import JSON

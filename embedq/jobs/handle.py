@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
 from embedq.clock import SystemClock, parse_duration
+from embedq.envelope.ids import MessageIds, is_outbox_id
 from embedq.errors import (
     EmbedqError,
     InvalidOption,
@@ -25,9 +26,8 @@ from embedq.errors import (
     invalid_value,
     short_repr,
 )
-from embedq.ids import MessageIds, is_outbox_id
 from embedq.jobs.encoding.values import ValueCodec
-from embedq.jobs.host import JobBroker, JobOutboxes
+from embedq.jobs.interfaces import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
@@ -38,25 +38,27 @@ from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_attributes
-from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB, job_in
+from embedq.workers.reporting.running_job import CURRENT_JOB, ENCLOSING_JOB, job_in
 
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.broker import dead_letters, redactor as redaction
+    from embedq.broker import dead_letters
     from embedq.broker.backend import Backend
     from embedq.broker.jobs import signal_keys, suspension, waiting
-    from embedq.jobs import context as job_context, failures, watch_timeout
+    from embedq.broker.redaction import redactor as redaction
+    from embedq.jobs import context as job_context, watch_timeout
     from embedq.jobs.encoding import results, signals
+    from embedq.jobs.running import failures
 else:
     watch_timeout = lazy_module("embedq.jobs.watch_timeout", globals())
     dead_letters = lazy_module("embedq.broker.dead_letters", globals())
     signal_keys = lazy_module("embedq.broker.jobs.signal_keys", globals())
     suspension = lazy_module("embedq.broker.jobs.suspension", globals())
     waiting = lazy_module("embedq.broker.jobs.waiting", globals())
-    redaction = lazy_module("embedq.broker.redactor", globals())
+    redaction = lazy_module("embedq.broker.redaction.redactor", globals())
     job_context = lazy_module("embedq.jobs.context", globals())
-    failures = lazy_module("embedq.jobs.failures", globals())
+    failures = lazy_module("embedq.jobs.running.failures", globals())
     results = lazy_module("embedq.jobs.encoding.results", globals())
     signals = lazy_module("embedq.jobs.encoding.signals", globals())
 
@@ -520,13 +522,13 @@ class JobHandle(Serializable, Generic[R]):
             return []
         if record.queue != BATCH_QUEUE:
             return [record.name] if record.queue == queue else []
-        from embedq.jobs.batch_jobs import unfinished_jobs  # noqa: PLC0415  # lazy import
+        from embedq.jobs.batches.batch_jobs import unfinished_jobs  # noqa: PLC0415  # lazy import
 
         return unfinished_jobs(self._broker.holder.view, record, queue)
 
     def _warn_if_stalled(self, record: JobRecord) -> float:
         """Warn if nothing running can complete the job. Return the time of the next check."""
-        from embedq.broker import stalls  # noqa: PLC0415  # lazy import
+        from embedq.broker.waiting import stalls  # noqa: PLC0415  # lazy import
         from embedq.jobs.inspection import explanation  # noqa: PLC0415  # lazy import
 
         with suppress(EmbedqError):  # the wait reports the error
@@ -565,7 +567,7 @@ class JobHandle(Serializable, Generic[R]):
                 f"job {record.name!r} ({self.id}) is still {record.state}"
                 + (hint if record.state == "queued" else "")
             )
-        exit_waits = imported_module("embedq.broker.exit_waits")  # Every start imports it.
+        exit_waits = imported_module("embedq.broker.waiting.exit_waits")  # Every start imports it.
         if exit_waits is not None and exit_waits.applies_to(self._broker.backend.path):
             exit_waits.check_job(self._broker.backend, record)
             seconds = min(seconds, exit_waits.POLL_S)
@@ -592,7 +594,7 @@ class JobHandle(Serializable, Generic[R]):
         return cast("R", results.decode_result(codec, record.result, what, redact))
 
     def _batch_results(self, record: JobRecord) -> list[Any]:
-        from embedq.jobs.batch_results import read_results  # noqa: PLC0415  # lazy import
+        from embedq.jobs.batches.batch_results import read_results  # noqa: PLC0415  # lazy import
 
         return read_results(self._broker.holder.view, record, self._codec_for)
 
@@ -628,7 +630,7 @@ async def await_change(backend: Backend, record: JobRecord) -> None:
 
 
 def _is_exiting(backend: Backend) -> bool:
-    exit_waits = imported_module("embedq.broker.exit_waits")
+    exit_waits = imported_module("embedq.broker.waiting.exit_waits")
     return exit_waits is not None and bool(exit_waits.applies_to(backend.path))
 
 

@@ -11,14 +11,14 @@ from embedq.policy import Duration
 if TYPE_CHECKING:
     from embedq.access.view import View
     from embedq.broker.backend import Backend
-    from embedq.broker.redaction import Redact
-    from embedq.broker.redaction_rules import Rule
+    from embedq.broker.redaction.redaction import Redact
+    from embedq.broker.redaction.redaction_rules import Rule
     from embedq.limits import Limits
-    from embedq.propagation import Variables
     from embedq.storage.read.jobs import JobRecord
+    from embedq.telemetry.propagation import Variables
+    from embedq.workers.consumer.spec import ConsumerSpec
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.services import ServiceFactory
-    from embedq.workers.spec import ConsumerSpec
 
 T = TypeVar("T")
 

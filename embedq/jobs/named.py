@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Unpack
 import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload
+from embedq.jobs.declaring.job import AnyJob, EnqueueOptions, Job
 from embedq.jobs.encoding.codec import Call, CallCodec
 from embedq.jobs.encoding.values import UNTYPED
 from embedq.jobs.handle import JobHandle
-from embedq.jobs.host import JobBroker
-from embedq.jobs.job import AnyJob, EnqueueOptions, Job
+from embedq.jobs.interfaces import JobBroker
 
 if TYPE_CHECKING:
     from embedq.jobs.registry import Jobs

@@ -20,7 +20,7 @@ from embedq.broker.jobs.status import (
     job_status,
     to_datetime,
 )
-from embedq.ids import MessageIds
+from embedq.envelope.ids import MessageIds
 from embedq.storage.read.jobs import MISSED_AFTER_MS, JobState, ScheduleRecord
 from embedq.support.serializable import Serializable
 

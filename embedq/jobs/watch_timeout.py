@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from embedq.clock import SystemClock
-from embedq.jobs.host import JobRuntime
+from embedq.jobs.interfaces import JobRuntime
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord
 
 

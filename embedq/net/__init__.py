@@ -14,7 +14,7 @@ from embedq.net.limits import NET_LIMITS, NetLimits
 from embedq.net.server import Connection, Session, Site, Transport
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
-from embedq.support.log_records import install_record_defaults as _install_record_defaults
+from embedq.telemetry.log_records import install_record_defaults as _install_record_defaults
 
 __all__ = [
     "ACK",

@@ -16,11 +16,11 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from embedq.broker.backend import Backend, GroupHandle
+from embedq.broker.claims.successors import KeyHead
 from embedq.broker.dispositions import ACK, RELEASED, Ack, Disposition, Nack, Rejected, Released
 from embedq.broker.state import Lease
-from embedq.broker.successors import KeyHead
+from embedq.envelope.headers import decode_headers
 from embedq.errors import EmbedqError, GroupNotFound, NoHost, StaleLease
-from embedq.headers import decode_headers
 from embedq.message import ErrorInfo
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import WaitBudget

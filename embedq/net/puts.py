@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from embedq.broker.backend import Backend, QueueHandle, waits_for_host
+from embedq.envelope.headers import counted_header_bytes
 from embedq.errors import EmbedqError, QueueFull
-from embedq.headers import counted_header_bytes
 from embedq.message import Draft, Receipt
 from embedq.net.errors import as_error, log_callback_error
 from embedq.net.pacing import Pacer, ReadyGroups

@@ -33,8 +33,8 @@ from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.platform.sockets import READABLE, new_poller
 from embedq.support.fork import immortalise, on_fork
-from embedq.support.log_entries import LogEntry
 from embedq.support.printable import escape_controls
+from embedq.telemetry.log_entries import LogEntry
 
 _log = logging.getLogger("embedq.net")
 

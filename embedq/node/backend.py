@@ -15,11 +15,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, ClassVar, TypeAlias, cast
 
 from embedq.access.location import Location, locate
-from embedq.app.host import Host
-from embedq.app.roles import Node, open_node
-from embedq.app.runtime import Runtime, django_test_directory
-from embedq.app.settings import Settings, check_arguments, check_clock_and_limits, resolve
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.clock import Clock
 from embedq.errors import (
     ForkedBroker,
@@ -31,15 +27,19 @@ from embedq.errors import (
     WrongVersion,
     join_hint,
 )
-from embedq.events import Events, Listener, check_listener
 from embedq.limits import Limits, queue_defaults_of, unsupported_values
+from embedq.node.host import Host
+from embedq.node.roles import Node, open_node
+from embedq.node.runtime import Runtime, django_test_directory
+from embedq.node.settings import Settings, check_arguments, check_clock_and_limits, resolve
 from embedq.platform import is_frozen_child
 from embedq.support.fork import detect_fork, immortalise, is_multiprocessing_child, on_fork
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import LazyRLock, new_lock
-from embedq.workers.registry import Consumers
-from embedq.workers.worker_context import CURRENT_WORKER, EXIT_UNGUARDED
+from embedq.telemetry.events import Events, Listener, check_listener
+from embedq.workers.child.worker_context import CURRENT_WORKER, EXIT_UNGUARDED
+from embedq.workers.consumer.registry import Consumers
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -48,15 +48,15 @@ if TYPE_CHECKING:
     from embedq.access.observer import Observer
     from embedq.access.view import View
     from embedq.app.folder_watch import FolderWatch
-    from embedq.app.outbox.registry import Outboxes
     from embedq.broker.backend import Backend, QueueHandle
-    from embedq.broker.redaction_rules import Rule
-    from embedq.broker.redactor import Redactor
+    from embedq.broker.redaction.redaction_rules import Rule
+    from embedq.broker.redaction.redactor import Redactor
     from embedq.ipc import same_release
     from embedq.ipc.client.engine import RemoteEngine
+    from embedq.outbox.registry import Outboxes
     from embedq.policy import RetryPolicy
-    from embedq.propagation import Variables
     from embedq.storage.retained_memory import RetainedMemoryStore
+    from embedq.telemetry.propagation import Variables
     from embedq.workers.manager import ConsumerManager
 else:
     same_release = lazy_module("embedq.ipc.same_release", globals())
@@ -411,7 +411,7 @@ class BackendHolder:
         redact, names = self.settings.redact, self.settings.redact_args
         if redact is None and not names:
             return []
-        from embedq.broker.redaction_rules import position_rules, setting_rules  # noqa: PLC0415
+        from embedq.broker.redaction.redaction_rules import position_rules, setting_rules  # noqa: PLC0415
 
         rules = list(setting_rules(redact, names))
         if names:
@@ -426,7 +426,7 @@ class BackendHolder:
             return None
         key = (names, tuple(self.job_parameters.values()))
         if self._redactor is None or self._redactor[0] != key:
-            from embedq.broker.redactor import Redactor  # noqa: PLC0415
+            from embedq.broker.redaction.redactor import Redactor  # noqa: PLC0415
 
             rules = [rule for rule in self.redaction_rules() if rule[0] in ("name", "position")]
             self._redactor = key, Redactor(rules)
@@ -683,6 +683,6 @@ def _close_if_unused(reference: weakref.ref[BackendHolder]) -> None:
     others = [each for each in threading.enumerate() if each is not current and not each.daemon]
     if holder is None or (node := holder.current) is None or holder.runner is not None or others:
         return
-    exit_waits = imported_module("embedq.broker.exit_waits")
+    exit_waits = imported_module("embedq.broker.waiting.exit_waits")
     if not (exit_waits and exit_waits.applies_to(node.backend.path)):  # or exit handlers may put
         holder.close()

@@ -9,25 +9,25 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
 from embedq.access.location import locate
-from embedq.app.failed_exit import crash_settlements
-from embedq.app.failover import Failover, HostHandle
-from embedq.app.host import Host
-from embedq.app.kept_leases import KeptLeases, lingering_hosts
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, copy_error
 from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
+from embedq.node.failed_exit import crash_settlements
+from embedq.node.failover import Failover, HostHandle
+from embedq.node.host import Host
+from embedq.node.kept_leases import KeptLeases, lingering_hosts
 from embedq.support.database_url import OUTAGE_REPORT_S
 from embedq.support.lazy_modules import DelayedLoader
 
 if TYPE_CHECKING:
-    from embedq.app.host_preference import Candidate
-    from embedq.events import Events
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.ipc.keys import ClientKeys
     from embedq.ipc.protocol import BusyWorkers, Request, Response, WorkerExit
     from embedq.ipc.runtime_dir import HostInfo
-    from embedq.workers.spec import ConsumerSpec
+    from embedq.node.host_preference import Candidate
+    from embedq.telemetry.events import Events
+    from embedq.workers.consumer.spec import ConsumerSpec
 
 #: Seconds for which a call waits for a host. A failover of PostgreSQL takes longer.
 _HOST_TIMEOUT_S: Final = 5.0

@@ -16,13 +16,13 @@ import traceback
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from embedq.app.django_test_run import is_test_run
-from embedq.app.settings import TEST_DIRECTORY
+from embedq.node.django_test_run import is_test_run
+from embedq.node.settings import TEST_DIRECTORY
 from embedq.platform.processes import register_at_fork
 from embedq.platform.retry import remove_tree
 from embedq.support.imports import imported_module
 from embedq.support.locks import new_lock
-from embedq.workers import django_databases
+from embedq.workers.integrations import django_databases
 
 #: Identifies a start-up directory, also in a worker of pytest-xdist, which inherits it.
 _STARTUP_PREFIX: Final = "embedq-test-startup-"

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from embedq.broker.dispositions import Disposition, Nack
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import Empty
-from embedq.lifecycle import Outcome
 from embedq.limits import Limits
 from embedq.message import ErrorInfo
 from embedq.support.imports import imported_module

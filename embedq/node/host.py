@@ -12,14 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from embedq.access.location import locate
-from embedq.app.failed_exit import crash_settlements
-from embedq.app.host_preference import Handover
-from embedq.app.kept_leases import KeptLeases, close_lingering_host
-from embedq.app.settings import NO_ENDPOINT, Durability, Settings
 from embedq.clock import Clock
 from embedq.errors import EmbedqError, StoreClosed, copy_error
 from embedq.ipc.routes import IN_PROCESS
 from embedq.limits import Limits
+from embedq.node.failed_exit import crash_settlements
+from embedq.node.host_preference import Handover
+from embedq.node.kept_leases import KeptLeases, close_lingering_host
+from embedq.node.settings import NO_ENDPOINT, Durability, Settings
 from embedq.storage.disk import descriptors
 from embedq.support.fork import finish_before_fork
 from embedq.support.lazy_modules import DelayedLoader, load_lazy_modules
@@ -28,7 +28,7 @@ from embedq.support.lazy_modules import DelayedLoader, load_lazy_modules
 # asyncio and ZeroMQ.
 if TYPE_CHECKING:
     from embedq.broker.engine import Engine
-    from embedq.broker.redaction import Redact
+    from embedq.broker.redaction.redaction import Redact
     from embedq.broker.state import Lease
     from embedq.ipc.host.progress_recovery import Postpone
     from embedq.ipc.host.router import TcpConfig
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from embedq.ipc.runtime_dir import HostInfo
     from embedq.storage.postgres.store import PostgresStore
     from embedq.storage.retained_memory import RetainedMemoryStore
-    from embedq.workers.invocation import KeepCall
+    from embedq.workers.calling.invocation import KeepCall
 
 #: How long a host without consumers waits before it starts its IPC server. Loading asyncio and
 #: ZeroMQ would otherwise add a third to the run time of a script that puts a message and exits.

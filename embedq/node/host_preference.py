@@ -14,18 +14,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from embedq.app.settings import NO_ENDPOINT, Settings
-from embedq.broker.redaction import Patterns
+from embedq.broker.redaction.redaction import Patterns
 from embedq.clock import Clock, SystemClock
 from embedq.errors import EmbedqError, StoreInUse
+from embedq.node.settings import NO_ENDPOINT, Settings
 from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
-    from embedq.app.failover import HostHandle
     from embedq.broker.engine import Engine
     from embedq.broker.monitoring.processes import ProcessInfo
     from embedq.ipc.host.server import Server
-    from embedq.workers.spec import ConsumerSpec
+    from embedq.node.failover import HostHandle
+    from embedq.workers.consumer.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")
 

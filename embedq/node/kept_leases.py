@@ -19,12 +19,12 @@ from embedq.support.fork import is_multiprocessing_child
 from embedq.support.locks import new_rlock
 
 if TYPE_CHECKING:
-    from embedq.app.failover import Failover
     from embedq.broker.backend import Backend
     from embedq.broker.engine import Engine
     from embedq.broker.state import Lease
     from embedq.ipc.client.engine import RemoteEngine
-    from embedq.workers.invocation import Settlements
+    from embedq.node.failover import Failover
+    from embedq.workers.calling.invocation import Settlements
 
 #: Seconds between the checks of whether a call or its leases have ended.
 _POLL_S: Final = 0.1
@@ -42,7 +42,7 @@ def close_lingering_host(identity: str) -> None:
 
 
 def _is_exiting() -> bool:
-    from embedq.workers.exit_refusals import is_exiting  # noqa: PLC0415  # only workers load it
+    from embedq.workers.calling.exit_refusals import is_exiting  # noqa: PLC0415  # only workers load it
 
     return is_exiting()
 

@@ -10,11 +10,6 @@ from pathlib import Path
 from typing import Final, cast
 
 from embedq.access.location import locate
-from embedq.app.client import Client
-from embedq.app.failover import HostHandle
-from embedq.app.host import Host
-from embedq.app.host_preference import Candidate
-from embedq.app.settings import Settings
 from embedq.clock import Clock, SystemClock
 from embedq.errors import (
     EmbedqError,
@@ -25,11 +20,16 @@ from embedq.errors import (
     WrongVersion,
 )
 from embedq.limits import Limits
+from embedq.node.client import Client
+from embedq.node.failover import HostHandle
+from embedq.node.host import Host
+from embedq.node.host_preference import Candidate
+from embedq.node.settings import Settings
 from embedq.platform.permissions import ensure_private_folder
 from embedq.platform.processes import is_suspended
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.storage.disk.files import check_drive, check_platform, translate_os_error
-from embedq.workers.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
+from embedq.workers.child.worker_context import CURRENT_WORKER, exit_if_importing, is_worker
 
 #: How long a client waits for a host.
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -178,7 +178,7 @@ def _connect_to_postgres(settings: Settings, clock: Clock | None, limits: Limits
         )
     connect = Client.connect
     if settings.sidecar:
-        from embedq.app.sidecar_launcher import SidecarClient  # noqa: PLC0415
+        from embedq.node.sidecar_launcher import SidecarClient  # noqa: PLC0415
 
         connect = SidecarClient.connect
     candidate = Candidate(settings, partial(_start_host, settings, clock, limits), clock)
@@ -236,7 +236,7 @@ def _start_host(
 ) -> HostHandle:
     """Become the host during failover, and return once clients can connect."""
     if in_sidecar or settings.sidecar or _needs_sidecar(settings):
-        from embedq.app.sidecar_launcher import make_config, start_sidecar  # noqa: PLC0415
+        from embedq.node.sidecar_launcher import make_config, start_sidecar  # noqa: PLC0415
 
         return start_sidecar(make_config(settings, limits, of_worker=in_sidecar))
     host = Host(settings, clock, limits)
@@ -252,8 +252,8 @@ def _start_host(
 
 def _connect_to_sidecar(settings: Settings, clock: Clock | None, limits: Limits) -> Client:
     """Connect to the host, starting a sidecar now and whenever there is no host."""
-    from embedq.app import sidecar_launcher  # noqa: PLC0415
     from embedq.ipc.runtime_dir import find_host  # noqa: PLC0415
+    from embedq.node import sidecar_launcher  # noqa: PLC0415
 
     start = partial(sidecar_launcher.start_sidecar, sidecar_launcher.make_config(settings, limits))
     in_use = StoreInUse(f"cannot connect to database {settings.path}: its host keeps changing")

@@ -6,18 +6,18 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
-from embedq.app.roles import Node, open_node
-from embedq.app.settings import Settings
 from embedq.clock import Clock, SystemClock
 from embedq.limits import Limits
+from embedq.node.roles import Node, open_node
+from embedq.node.settings import Settings
 from embedq.support.imports import imported_module
 
 if TYPE_CHECKING:
     import asyncio
 
     from embedq.broker.backend import Backend
+    from embedq.workers.consumer.registry import Consumers
     from embedq.workers.manager import ConsumerManager
-    from embedq.workers.registry import Consumers
 
 
 class Runtime:
@@ -88,10 +88,10 @@ def django_test_directory() -> str | None:
     """In a run of Django's tests, set `TEST_DIRECTORY`, and return the process's directory."""
     if imported_module("django") is None and imported_module("pytest_django") is None:
         return None
-    from embedq.app.django_test_run import is_test_run  # noqa: PLC0415  # lazy import
+    from embedq.node.django_test_run import is_test_run  # noqa: PLC0415  # lazy import
 
     if imported_module("django.test.utils") is None and not is_test_run():
         return None
-    from embedq.app import django_tests  # noqa: PLC0415  # lazy import
+    from embedq.node import django_tests  # noqa: PLC0415  # lazy import
 
     return django_tests.activate()

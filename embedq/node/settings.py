@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from embedq.access.location import Location, locate
-from embedq.broker.redaction import Patterns, Redact
+from embedq.broker.redaction.redaction import Patterns, Redact
 from embedq.clock import parse_duration
 from embedq.errors import InsecureListener, InvalidOption, invalid_value
 from embedq.ipc.address import check_key_location, is_endpoint, is_key_variable
@@ -25,7 +25,7 @@ from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
 from embedq.support.database_url import without_credentials
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.log_levels import OFF, parse_log_level
+from embedq.telemetry.log_levels import OFF, parse_log_level
 
 if TYPE_CHECKING:
     from embedq.support import textfile

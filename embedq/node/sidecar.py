@@ -1,4 +1,4 @@
-"""The sidecar process, which hosts one database: `python -m embedq.app.sidecar PATH`.
+"""The sidecar process, which hosts one database: `python -m embedq.node.sidecar PATH`.
 
 The sidecar runs while any client is connected. SIGINT, SIGHUP and SIGTERM do not stop it earlier,
 because they are often sent to a whole service whose clients still have messages to settle.
@@ -21,24 +21,24 @@ from typing import Final, Literal
 
 import msgspec
 
-from embedq.app.host import open_server
-from embedq.app.host_preference import Handover, has_fixed_clients
-from embedq.app.worker_sidecar import send_event
-from embedq.broker.redaction import Patterns
+from embedq.broker.redaction.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
-from embedq.events import Events
 from embedq.ipc import same_release
 from embedq.ipc.protocol import error_to_wire
 from embedq.ipc.routes import IN_PROCESS, SOCKET
 from embedq.limits import Limits
+from embedq.node.host import open_server
+from embedq.node.host_preference import Handover, has_fixed_clients
+from embedq.node.worker_sidecar import send_event
 from embedq.platform.pipes import inherited_descriptor
 from embedq.platform.processes import has_parent_exited
 from embedq.platform.signals import HANGUP, leave_interrupts_to_parent
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_runtime_modules
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.events import Events
+from embedq.telemetry.log_entries import LogEntry
 from embedq.version import __version__
 
 #: Exit codes.

@@ -20,17 +20,16 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from embedq.access.location import locate
-from embedq.app.client import Client
-from embedq.app.settings import Settings
-from embedq.app.sidecar import SidecarConfig
-from embedq.app.worker_sidecar import EXIT_TIMEOUT_S, WorkerSidecar
-from embedq.broker.redaction import Patterns
+from embedq.broker.redaction.redaction import Patterns
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, StoreFailed, StoreInUse
-from embedq.events import Notice
 from embedq.ipc.protocol import ErrorResponse, error_from_wire
 from embedq.ipc.runtime_dir import check_user, create_runtime_dir, resolve_runtime_dir
 from embedq.limits import Limits
+from embedq.node.client import Client
+from embedq.node.settings import Settings
+from embedq.node.sidecar import SidecarConfig
+from embedq.node.worker_sidecar import EXIT_TIMEOUT_S, WorkerSidecar
 from embedq.platform import is_frozen, locks
 from embedq.platform.files import NO_FOLLOW, open_descriptor
 from embedq.platform.interpreter import python_executable
@@ -39,6 +38,7 @@ from embedq.platform.processes import DETACHED, exit_status, python_command
 from embedq.platform.signals import send_signal
 from embedq.storage.disk.lockfile import Owner, owner_of
 from embedq.support.spawning import SPAWN_LOCK
+from embedq.telemetry.events import Notice
 from embedq.version import __version__
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 #: How long a worker waits for its sidecar to start.
 _START_TIMEOUT_S: Final = 60.0
 _POLL_S: Final = 0.005
-_MODULE: Final = "embedq.app.sidecar"
+_MODULE: Final = "embedq.node.sidecar"
 _LOCK_NAME: Final = "sidecar.lock"
 
 

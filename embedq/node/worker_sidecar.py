@@ -18,10 +18,10 @@ from typing import IO, TYPE_CHECKING, Final, cast
 
 import msgspec
 
-from embedq.catalogue import CATALOGUE
-from embedq.events import Events, Notice
-from embedq.support.log_entries import LogEntry
 from embedq.support.printable import log_text
+from embedq.telemetry.catalogue import CATALOGUE
+from embedq.telemetry.events import Events, Notice
+from embedq.telemetry.log_entries import LogEntry
 
 if TYPE_CHECKING:
     from embedq.ipc.client.engine import RemoteEvents

@@ -13,8 +13,8 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from typing import Any
 
-from embedq.app.outbox.drivers import is_instance
-from embedq.app.outbox.table import Dialect, Execute
+from embedq.outbox.drivers import is_instance
+from embedq.outbox.table import Dialect, Execute
 
 
 def _cursor(raw: Any) -> Any:

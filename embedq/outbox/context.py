@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from pathlib import PurePath
 
-from embedq.app.backend import BackendHolder
-from embedq.app.runtime import django_test_directory
-from embedq.app.settings import TEST_DIRECTORY
 from embedq.clock import SystemClock
+from embedq.node.backend import BackendHolder
+from embedq.node.runtime import django_test_directory
+from embedq.node.settings import TEST_DIRECTORY
 
 
 class Context:

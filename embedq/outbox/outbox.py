@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from embedq.access.status_reader import open_reader
-from embedq.app.outbox.context import Context
-from embedq.app.outbox.drivers import CREATE_HINT, is_missing_table
-from embedq.app.outbox.sources import source_of
-from embedq.app.outbox.table import DIALECTS, Dialect, Owner, Table, ddl
-from embedq.app.outbox.transfer import Transfer, check_owner, new_owner
 from embedq.broker.async_variant import async_variant
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import EmbedqError, InvalidOption, OutboxError, UsageError, invalid_value
 from embedq.names import check_key
+from embedq.outbox.context import Context
+from embedq.outbox.drivers import CREATE_HINT, is_missing_table
+from embedq.outbox.sources import source_of
+from embedq.outbox.table import DIALECTS, Dialect, Owner, Table, ddl
+from embedq.outbox.transfer import Transfer, check_owner, new_owner
 from embedq.policy import Duration
 from embedq.storage.read.outbox import OutboxStatus
 

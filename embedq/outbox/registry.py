@@ -10,21 +10,21 @@ from types import SimpleNamespace
 from typing import Any, Protocol, TypeVar, cast
 
 from embedq import tracing
-from embedq.app.backend import BackendHolder
-from embedq.app.outbox import transactions
-from embedq.app.outbox.context import Context
-from embedq.app.outbox.lookups import Lookup
-from embedq.app.outbox.outbox import Outbox
-from embedq.app.outbox.relay import Relays
-from embedq.app.outbox.rows import NewRow, decode_message, new_rows
-from embedq.app.outbox.sources import database_name, engine_of, is_same_database
-from embedq.app.outbox.table import Table
-from embedq.app.outbox.transfer import Transfer, check_owner
 from embedq.broker.backend import Backend
-from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.calls import job_name
+from embedq.broker.puts.encoding import body_too_large, row_from_draft
 from embedq.errors import JobNotFound, OutboxNotAttached
 from embedq.message import Draft, Receipt
+from embedq.node.backend import BackendHolder
+from embedq.outbox import transactions
+from embedq.outbox.context import Context
+from embedq.outbox.lookups import Lookup
+from embedq.outbox.outbox import Outbox
+from embedq.outbox.relay import Relays
+from embedq.outbox.rows import NewRow, decode_message, new_rows
+from embedq.outbox.sources import database_name, engine_of, is_same_database
+from embedq.outbox.table import Table
+from embedq.outbox.transfer import Transfer, check_owner
 from embedq.policy import Duration
 from embedq.storage.read.jobs import JobRecord
 from embedq.support.executors import to_thread_or_here

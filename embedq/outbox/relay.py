@@ -10,14 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from embedq.app.backend import BackendHolder
-from embedq.app.outbox.outbox import Outbox
-from embedq.app.outbox.table import Table
-from embedq.app.outbox.transfer import Transfer
 from embedq.broker.backend import Backend
-from embedq.broker.encoding import truncate_text
+from embedq.broker.puts.encoding import truncate_text
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, OutboxNotAttached
+from embedq.node.backend import BackendHolder
+from embedq.outbox.outbox import Outbox
+from embedq.outbox.table import Table
+from embedq.outbox.transfer import Transfer
 from embedq.platform.processes import register_at_fork
 from embedq.storage.read.outbox import HEARTBEAT_S, OutboxQueue, OutboxStatus
 from embedq.support.locks import new_lock

@@ -9,8 +9,8 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
+from embedq.envelope.ids import OUTBOX_ID_HEADER, new_outbox_ids
 from embedq.errors import InvalidPayload
-from embedq.ids import OUTBOX_ID_HEADER, new_outbox_ids
 from embedq.message import Draft
 from embedq.storage.read.outbox import OutboxMessage
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from embedq.app.outbox.drivers import is_instance
-from embedq.app.outbox.sources import database_name
 from embedq.errors import InvalidOption
+from embedq.outbox.drivers import is_instance
+from embedq.outbox.sources import database_name
 from embedq.support.imports import imported_module
 
 

@@ -9,12 +9,12 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar
 
-from embedq.app.outbox.connections import driver_of, in_current_transaction, in_own_transactions
-from embedq.app.outbox.drivers import django_alias, is_instance
-from embedq.app.outbox.table import DIALECTS, Dialect, Execute
 from embedq.errors import InvalidOption, short_repr
+from embedq.outbox.connections import driver_of, in_current_transaction, in_own_transactions
+from embedq.outbox.drivers import django_alias, is_instance
+from embedq.outbox.table import DIALECTS, Dialect, Execute
 from embedq.support.executors import ThreadPool
-from embedq.workers.thread_pool import running_loop
+from embedq.workers.pools.thread_pool import running_loop
 
 T = TypeVar("T")
 

@@ -7,11 +7,11 @@ from contextlib import closing, contextmanager
 from functools import cache
 from typing import Any, Final
 
-from embedq.app.outbox.connections import unprepared
-from embedq.app.outbox.drivers import CREATE_HINT, django_alias, is_instance, is_missing_table
-from embedq.app.outbox.rows import NewRow
-from embedq.app.outbox.sessions import connection_of
 from embedq.errors import InvalidOption, invalid_value, short_repr
+from embedq.outbox.connections import unprepared
+from embedq.outbox.drivers import CREATE_HINT, django_alias, is_instance, is_missing_table
+from embedq.outbox.rows import NewRow
+from embedq.outbox.sessions import connection_of
 
 _COLUMNS: Final = tuple(NewRow.__annotations__)
 _INSERT: Final = f"INSERT INTO embedq_outbox({','.join(_COLUMNS)}) VALUES"

@@ -1,7 +1,8 @@
 """Transfer of outbox rows to a broker: select, put, delete.
 
 No transaction of the application's database is open during a call to the broker. Any number of
-transfers can run at the same time; `embedq.broker.outbox` explains why each row is stored once.
+transfers can run at the same time; `embedq.broker.puts.outbox` explains why each row is
+stored once.
 """
 
 from __future__ import annotations
@@ -11,15 +12,15 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-from embedq.app.backend import BackendHolder
-from embedq.app.outbox.rows import decode_message
-from embedq.app.outbox.table import Owner, Table
 from embedq.broker.backend import Backend
-from embedq.broker.encoding import truncate_text
+from embedq.broker.puts.encoding import truncate_text
+from embedq.envelope.ids import MessageIds
 from embedq.errors import EmbedqError, InvalidPayload, OutboxNotAttached, QueueFull, QueueNotFound
-from embedq.ids import MessageIds
 from embedq.limits import MIB
 from embedq.names import check_queue_name
+from embedq.node.backend import BackendHolder
+from embedq.outbox.rows import decode_message
+from embedq.outbox.table import Owner, Table
 from embedq.storage.read.outbox import OutboxMessage
 from embedq.support.executors import ThreadPool
 

@@ -18,9 +18,9 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-from embedq.support.losses import ARRAY_TYPES
-from embedq.support.pydantic_dump import may_lose_fields, names_by_key, reads_other_keys
-from embedq.support.roundtrip import BINARY_TYPES, SCALARS, has_named_zone
+from embedq.serialization.losses import ARRAY_TYPES
+from embedq.serialization.pydantic_dump import may_lose_fields, names_by_key, reads_other_keys
+from embedq.serialization.roundtrip import BINARY_TYPES, SCALARS, has_named_zone
 from embedq.support.type_hints import (
     class_of,
     field_names,

@@ -13,13 +13,13 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.support.pydantic_dump import (
+from embedq.serialization.pydantic_dump import (
     excluded_fields,
     names_by_key,
     reads_other_keys,
     serialized_fields,
 )
-from embedq.support.roundtrip import (
+from embedq.serialization.roundtrip import (
     BINARY_TYPES,
     LostFieldError,
     LostZoneError,

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, get_args
 
 import msgspec
 
-from embedq.support.roundtrip import MaskedSecretError, children
+from embedq.serialization.roundtrip import MaskedSecretError, children
 
 #: Arguments for `model_dump_json`, in order of preference.
 DUMP_OPTIONS: Final[tuple[dict[str, bool], ...]] = (

@@ -7,7 +7,7 @@ missing, the first use raises MissingExtra.
 from typing import TYPE_CHECKING
 
 from embedq.support.lazy import lazy_getattr
-from embedq.support.log_records import install_record_defaults as _install_record_defaults
+from embedq.telemetry.log_records import install_record_defaults as _install_record_defaults
 
 if TYPE_CHECKING:
     from embedq.spark.consumers.monitor import RunningJob, cancel_job, running_jobs

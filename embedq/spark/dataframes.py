@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
 from embedq.errors import InvalidOption, invalid_value
-from embedq.jobs.job import Job
+from embedq.jobs.declaring.job import Job
 from embedq.jobs.named import NamedJob
 from embedq.payload import CONTENT_TYPES, JSON
 from embedq.spark.datasource.attempts import query_options

@@ -14,6 +14,6 @@ Modules by subject:
 - Verification and repair: `verify`, `inspect`, `salvage`, `fileformat`.
 """
 
-from embedq.support.log_records import install_record_defaults as _install_record_defaults
+from embedq.telemetry.log_records import install_record_defaults as _install_record_defaults
 
 _install_record_defaults()

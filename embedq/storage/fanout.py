@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.lifecycle import FINAL
+from embedq.envelope.lifecycle import FINAL
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue
 from embedq.storage.database import Connection

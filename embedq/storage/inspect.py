@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
+from embedq.envelope.ids import KEY_BYTES, SEQ_MAX
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
-from embedq.ids import KEY_BYTES, SEQ_MAX
-from embedq.lifecycle import Outcome
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from embedq.clock import Clock, SystemClock
+from embedq.envelope.ids import MessageIds
 from embedq.errors import StoreClosed
-from embedq.ids import MessageIds
 from embedq.storage.database import Connection
 from embedq.storage.memory import MemoryStore
 from embedq.storage.read.reader import DatabaseReader

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
-from embedq.lifecycle import FINAL
+from embedq.envelope.lifecycle import FINAL
 from embedq.storage.dialect import (
     META_BLOB,
     META_TEXT,

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from embedq.envelope.ids import new_store_key, wait_for_seq_limit
 from embedq.errors import (
     EmbedqError,
     ForkedBroker,
@@ -23,7 +24,6 @@ from embedq.errors import (
     StoreFailed,
     copy_error,
 )
-from embedq.ids import new_store_key, wait_for_seq_limit
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.catalogue import Catalogue

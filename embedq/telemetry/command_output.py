@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import ClassVar
 
-from embedq.support.log_records import LOGGERS
+from embedq.telemetry.log_records import LOGGERS
 
 
 class _EnabledLogger(logging.Logger):

@@ -13,16 +13,16 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import ClassVar, Final, NamedTuple
 
-from embedq.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_level, log_template
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, invalid_value, short_repr
 from embedq.names import check_queue_name
 from embedq.platform.waits import interruptible
 from embedq.support.locks import new_lock
-from embedq.support.log_entries import LogEntry
-from embedq.support.log_records import install_record_defaults
-from embedq.support.log_routing import prints_attempts, write_selectively
 from embedq.support.printable import log_text
+from embedq.telemetry.catalogue import CATALOGUE, COUNTED, REDACTED_FIELDS, log_level, log_template
+from embedq.telemetry.log_entries import LogEntry
+from embedq.telemetry.log_records import install_record_defaults
+from embedq.telemetry.log_routing import prints_attempts, write_selectively
 
 #: Maximum number of undispatched events. Further events are dropped and counted.
 BACKLOG: Final = 10_000

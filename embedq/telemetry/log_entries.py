@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.support.log_records import set_traceback
-from embedq.support.log_routing import prints_attempts, write_selectively
 from embedq.support.printable import escape_controls, log_text
+from embedq.telemetry.log_records import set_traceback
+from embedq.telemetry.log_routing import prints_attempts, write_selectively
 
 _FRAME: Final = r'(?m)^  File "(.*)", line (\d{1,9}),? in (.*)$'
 _CHAIN: Final = "The above led to the following exception:\n"

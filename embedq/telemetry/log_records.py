@@ -141,8 +141,8 @@ def has_application_filters(logger: logging.Logger) -> bool:
 def install_record_defaults() -> None:
     """Add the filter that prepares the records, ahead of the application's filters.
 
-    `import embedq` does not load `logging`. This is called by `embedq.events`, which every broker
-    imports, and by the packages that can log without a broker.
+    `import embedq` does not load `logging`. This is called by `embedq.telemetry.events`, which
+    every broker imports, and by the packages that can log without a broker.
     """
     for name in LOGGERS:
         filters = logging.getLogger(name).filters

@@ -11,7 +11,7 @@ import logging
 import sys
 from collections.abc import Callable
 
-from embedq.support.log_records import has_application_filters
+from embedq.telemetry.log_records import has_application_filters
 
 
 class TextHandler(logging.Handler):

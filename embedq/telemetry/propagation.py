@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, TypeAlias
 
+from embedq.envelope.headers import decode_headers
 from embedq.errors import InvalidOption, short_repr
-from embedq.headers import decode_headers
 from embedq.names import check_header_name
 
 #: Precedes the name of the variable.

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
-from embedq.app.host import Host
 from embedq.broker.engine import Engine
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import Clock
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
+from embedq.node.host import Host
 from embedq.storage.memory import MemoryStore
 from embedq.storage.ops import Op, PutRows
 from embedq.storage.rows import Stored

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from embedq.app.backend import BackendHolder
 from embedq.app.broker import Broker, all_brokers
-from embedq.app.runtime import Runtime, django_test_directory
-from embedq.app.settings import TEST_DIRECTORY
 from embedq.broker.host import MEMORY
-from embedq.workers import django_databases
+from embedq.node.backend import BackendHolder
+from embedq.node.runtime import Runtime, django_test_directory
+from embedq.node.settings import TEST_DIRECTORY
+from embedq.workers.integrations import django_databases
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from embedq.support.imports import imported_module
 from embedq.support.wakeup import wait_for_result
-from embedq.workers.thread_pool import running_loop
+from embedq.workers.pools.thread_pool import running_loop
 
 T = TypeVar("T")
 #: The event loops that cannot proceed until the current code has returned.

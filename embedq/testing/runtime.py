@@ -7,21 +7,21 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from embedq.app.broker import all_brokers
-from embedq.app.process_reporter import ProcessReporter
-from embedq.app.roles import Node
-from embedq.app.runtime import Runtime
-from embedq.app.settings import Settings
+from embedq.app.running.process_reporter import ProcessReporter
 from embedq.broker.backend import Backend
 from embedq.clock import Clock
 from embedq.limits import Limits
+from embedq.node.roles import Node
+from embedq.node.runtime import Runtime
+from embedq.node.settings import Settings
 from embedq.testing.database import SandboxEngine, SandboxHooks, SandboxHost
 from embedq.testing.loops import POSTPONES_JOBS
 from embedq.testing.worker_hooks import WorkerHooks
-from embedq.workers.hooks import Hooks
+from embedq.workers.consumer.registry import Consumers
+from embedq.workers.consumer.spec import ConsumerSpec
+from embedq.workers.hooks.hooks import Hooks
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.registry import Consumers
 from embedq.workers.services import Service, ServiceFactory
-from embedq.workers.spec import ConsumerSpec
 
 
 class SandboxRuntime(Runtime):

@@ -9,14 +9,14 @@ from contextlib import ExitStack
 from functools import partial
 
 from embedq.testing.loops import BLOCKED_LOOPS, POSTPONES_JOBS, AsyncCall, Steps, call_sync
-from embedq.workers.hook_loops import (
+from embedq.workers.hooks.hook_loops import (
     HookCall,
     apply_outcome,
     outcome_of,
     run_hook,
     run_hook_threadsafe,
 )
-from embedq.workers.hooks import Hooks
+from embedq.workers.hooks.hooks import Hooks
 
 _log = logging.getLogger("embedq.workers")
 

@@ -11,8 +11,8 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
 from embedq.decisions import DeliveryOutcome, snooze_in
+from embedq.envelope.headers import checked_headers
 from embedq.errors import EmbedqError
-from embedq.headers import checked_headers
 from embedq.limits import Limits
 from embedq.message import Draft, ErrorInfo, Receipt
 from embedq.version import __version__

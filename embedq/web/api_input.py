@@ -15,9 +15,9 @@ from starlette.requests import ClientDisconnect, Request
 
 from embedq.clock import SystemClock, parse_duration
 from embedq.errors import InvalidPayload, LimitExceeded, short_repr
+from embedq.jobs.declaring.job import AnyJob
+from embedq.jobs.declaring.unique_keys import key_digest
 from embedq.jobs.encoding.codec import Call
-from embedq.jobs.job import AnyJob
-from embedq.jobs.unique_keys import key_digest
 from embedq.names import check_key
 from embedq.web.security import BLOCKING, read_body
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from embedq.broker.redactor import Redactor
+from embedq.broker.redaction.redactor import Redactor
 from embedq.payload import JSON
 from embedq.support.humanize import truncate
 

@@ -21,7 +21,7 @@ import msgspec
 
 from embedq.access.records import DeadCause, DeadRow
 from embedq.access.view import StoreView
-from embedq.lifecycle import Reason
+from embedq.envelope.lifecycle import Reason
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.support.fingerprints import LENGTH, error_location, fingerprint, normalize_message
 from embedq.support.locks import new_lock

@@ -12,7 +12,7 @@ from embedq.app.broker import Broker
 from embedq.errors import invalid_value
 from embedq.web.blocking import BlockingDashboard, HttpRequest, HttpResponse
 from embedq.web.security import AccessPolicy
-from embedq.workers.signature import is_async
+from embedq.workers.consumer.signature import is_async
 
 ResponseT = TypeVar("ResponseT")
 

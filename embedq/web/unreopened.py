@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from embedq.access.view import StoreView
-from embedq.broker.redactor import Redactor
+from embedq.broker.redaction.redactor import Redactor
 from embedq.jobs.inspection.actions import format_names
 
 _JOBS_MAX: Final = 10

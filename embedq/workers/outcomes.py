@@ -18,11 +18,11 @@ from embedq.broker.dispositions import (
     release_for,
     timeout_rejection,
 )
-from embedq.broker.redaction import Redact, safe_redactor
+from embedq.broker.redaction.redaction import Redact, safe_redactor
 from embedq.clock import parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry, Snooze, snooze_in
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import InvalidOption, InvalidPayload, invalid_value
-from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import ErrorInfo, error_parts
 from embedq.policy import RetryPolicy, Rng

@@ -19,10 +19,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from embedq import Broker, JobFailed, RetryPolicy, UsageError, gather, step
-from embedq.app import join
-from embedq.broker import stalls
+from embedq.app.running import join
+from embedq.broker.waiting import stalls
 from embedq.jobs import handle as handles
-from embedq.workers.worker_context import is_worker
+from embedq.workers.child.worker_context import is_worker
 from tests.polling import async_wait_until, wait_until
 from tests.processes import TIMEOUT_S
 

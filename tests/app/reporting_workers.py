@@ -1,7 +1,7 @@
 """Idle workers, and the process reports that they send to the host."""
 
 from embedq import Broker
-from embedq.app import process_reporter
+from embedq.app.running import process_reporter
 from tests.polling import wait_until
 
 #: The number of reports after which a handover would have begun.

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker, UsageError
-from embedq.app import lifecycle
+from embedq.app.running import lifecycle
 from tests.app.harness import spawn
 from tests.platforms import needs
 from tests.polling import TIMEOUT_S, wait_until

@@ -18,7 +18,7 @@ from typing_extensions import TypedDict
 from embedq import InvalidPayload
 from embedq.app.body_check import body_check
 from embedq.payload import JSON, encode
-from embedq.support.loss_screen import Verdict
+from embedq.serialization.loss_screen import Verdict
 
 TOKYO = ZoneInfo("Asia/Tokyo")
 #: Enough bodies for the screen to use its checks of long columns.

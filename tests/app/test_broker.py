@@ -21,7 +21,7 @@ from embedq import (
     UsageError,
 )
 from embedq.broker.engine import Engine
-from embedq.events import Notice
+from embedq.telemetry.events import Notice
 from tests.app.harness import async_wait_until, wait_until
 from tests.attribute_race import with_attribute_race
 from tests.platforms import needs

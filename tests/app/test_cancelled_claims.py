@@ -9,7 +9,7 @@ from subprocess import PIPE, Popen
 import pytest
 
 from embedq import Broker
-from embedq.broker import claim
+from embedq.broker.claims import claim
 from embedq.broker.engine import Engine
 from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.engine import RemoteEngine

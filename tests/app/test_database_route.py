@@ -13,7 +13,6 @@ from functools import wraps
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.app import roles
 from embedq.broker.admin import Admin
 from embedq.errors import InvalidOption, NoHost
 from embedq.ipc.client import database_socket
@@ -21,6 +20,7 @@ from embedq.ipc.client.connection import Connection
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.database_link import Channel, Kind, Packet
 from embedq.ipc.host import database_router
+from embedq.node import roles
 from embedq.storage.postgres import election
 from embedq.support.database_url import parse_url
 from tests.app.harness import spawn

@@ -9,7 +9,7 @@ KEPT = 3
 
 @pytest.fixture
 def broker(monkeypatch):
-    monkeypatch.setattr("embedq.app.backend._DELETED_QUEUES_KEPT", KEPT)
+    monkeypatch.setattr("embedq.node.backend._DELETED_QUEUES_KEPT", KEPT)
     with Broker(":memory:") as running:
         yield running
 

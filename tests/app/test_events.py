@@ -14,14 +14,14 @@ import pytest
 from embedq import Broker, Delivery, Queue
 from embedq.broker.batching import run_batches
 from embedq.broker.engine import Engine
-from embedq.broker.staging import PlainBodies, encode_messages, sweep_staged
-from embedq.catalogue import CATALOGUE, COUNTED
+from embedq.broker.puts.staging import PlainBodies, encode_messages, sweep_staged
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy, StoreFailed, StoreFull
-from embedq.events import Notice
 from embedq.net import Credentials, Identity, NetLimits
 from embedq.storage.sqlite import SqliteStore
-from embedq.workers import task_pool
+from embedq.telemetry.catalogue import CATALOGUE, COUNTED
+from embedq.telemetry.events import Notice
+from embedq.workers.pools import task_pool
 from tests.app.harness import wait_until
 from tests.conformance.transport_suite import dial, is_disconnected
 from tests.net.lines import LINES

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, StoreFailed, StoreInUse
-from embedq.app.failover import Failover
 from embedq.ipc.host.server import Server
+from embedq.node.failover import Failover
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import host_process
 from tests.processes import line_of

@@ -107,8 +107,8 @@ def test_consumers_continue_with_the_next_host(hosts: Hosts, connect) -> None:
 
 def test_idle_consumer_stops_without_a_host(hosts: Hosts, connect, monkeypatch) -> None:
     monkeypatch.setattr("embedq.ipc.client.connection._STOPPING_TIMEOUT_S", 0.2)
-    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", 1.0)
-    monkeypatch.setattr("embedq.app.client._POSTGRES_HOST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("embedq.node.client._HOST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("embedq.node.client._POSTGRES_HOST_TIMEOUT_S", 1.0)
     host = hosts.start()
     broker = connect("client")
 
@@ -142,7 +142,7 @@ def test_event_subscriptions_survive_failover(hosts: Hosts, connect) -> None:
 TOGETHER = """
 import sys
 from embedq import Broker
-from embedq.app.host import Host
+from embedq.node.host import Host
 print("ready", flush=True)
 for line in sys.stdin:
     broker = Broker(line.strip())

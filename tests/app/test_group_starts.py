@@ -10,10 +10,10 @@ from collections import defaultdict
 import pytest
 
 from embedq import Broker
-from embedq.broker import expiry
 from embedq.broker.batching import run_batches
 from embedq.broker.engine import Engine
-from embedq.broker.group_removal import clean_up_groups
+from embedq.broker.maintenance import expiry
+from embedq.broker.queues.group_removal import clean_up_groups
 from embedq.clock import VirtualClock
 from embedq.storage.ops import groups as group_ops
 from tests.app.deployments import ROLES, command, drain, hosted

@@ -36,7 +36,7 @@ broker.run()
 @pytest.fixture(autouse=True)
 def long_host_timeout(monkeypatch):
     """On an overloaded machine, starting the next host can exceed the default timeout."""
-    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("embedq.node.client._HOST_TIMEOUT_S", TIMEOUT_S)
 
 
 def put_during_kill(queue, numbers, pid):

@@ -9,12 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.app import host_preference, process_reporter, roles
-from embedq.app.settings import resolve
+from embedq.app.running import process_reporter
 from embedq.clock import VirtualClock
 from embedq.errors import StoreFailed, StoreInUse
 from embedq.ipc.client import connection
 from embedq.ipc.host import server as ipc_server
+from embedq.node import host_preference, roles
+from embedq.node.settings import resolve
 from tests.app.postgres_cluster import epoch_of, on_another_machine
 from tests.app.reporting_workers import wait_for_reports, worker_of
 from tests.ipc.tcp import make_keys

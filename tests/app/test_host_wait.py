@@ -8,12 +8,12 @@ from embedq import Broker
 from embedq.access import observer
 from embedq.access.location import locate
 from embedq.access.temporary_host import open_or_connect
-from embedq.app import client as app_client, host_preference, roles
 from embedq.clock import SystemClock
 from embedq.errors import NoHost
 from embedq.ipc import routes
 from embedq.ipc.client import connection, host_wait
 from embedq.ipc.client.admin import connect_admin
+from embedq.node import client as app_client, host_preference, roles
 from embedq.storage.postgres import driver, election
 from embedq.storage.postgres.store import open_postgres_store
 from tests.app.harness import spawn

@@ -69,7 +69,7 @@ def test_group_without_a_consumer_counts_only_for_queue_join(broker):
 
 
 def test_join_before_start_warns_and_keeps_waiting(broker, caplog, monkeypatch):
-    monkeypatch.setattr("embedq.app.join.WARN_AFTER_S", 0)
+    monkeypatch.setattr("embedq.app.running.join.WARN_AFTER_S", 0)
     orders, done = broker.queue("orders"), []
     orders.consumer(done.append)
     orders.put(1)
@@ -113,7 +113,7 @@ def test_deadlocking_joins_are_refused(broker):
 
 
 def test_stopping_with_a_backlog_logs_its_size(broker, caplog, monkeypatch):
-    monkeypatch.setattr("embedq.app.backlog._TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("embedq.app.running.backlog._TIMEOUT_S", TIMEOUT_S)
     orders = broker.queue("orders")
     orders.consumer(lambda body: None)
     with broker:

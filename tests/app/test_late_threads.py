@@ -21,7 +21,7 @@ needs_late_threads = pytest.mark.skipif(
 SHOP = """
 import asyncio, socket, sqlite3, sys
 from embedq import Broker, step
-from embedq.app.outbox.transfer import BATCH_ROWS
+from embedq.outbox.transfer import BATCH_ROWS
 
 broker = Broker(sys.argv[1])
 broker.outbox(lambda: sqlite3.connect("shop.db")).create_table()
@@ -269,7 +269,7 @@ def test_open_broker_without_consumers_starts_if_python_starts_no_threads(path):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_thread", [True, False])
 def test_server_that_cannot_start_is_reported_only_while_a_thread_lives(path, has_thread):
-    script = "import atexit, embedq.app.host; embedq.app.host.SERVE_DELAY_S = 3600\n"
+    script = "import atexit, embedq.node.host; embedq.node.host.SERVE_DELAY_S = 3600\n"
     script += f"broker = embedq.Broker({str(path)!r}); broker.queue('q').put(0)" + REFUSE_THREADS
     if has_thread:
         script += LATE.format("broker.wait_until_served()")

@@ -19,12 +19,12 @@ from embedq import (
     astep,
     step,
 )
-from embedq.app import roles
 from embedq.broker import dispositions
 from embedq.broker.dispositions import STORE_RETRY_S, release_for
 from embedq.cli.commands import doctor
 from embedq.clock import VirtualClock
 from embedq.limits import MIB
+from embedq.node import roles
 from embedq.storage import backup
 from tests.app.deployments import ROLES, command, drain, hosted
 from tests.polling import wait_until

@@ -83,8 +83,8 @@ def test_new_clients_can_purge_but_not_put_on_a_full_disk(tmp_path):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux: /proc")
 def test_suspended_host_is_named(path, monkeypatch):
-    monkeypatch.setattr("embedq.app.roles.SUSPENDED_TIMEOUT_S", 0.2)
-    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("embedq.node.roles.SUSPENDED_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("embedq.node.client._HOST_TIMEOUT_S", 1.0)
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_MS", 200)
     monkeypatch.setattr("embedq.ipc.client.dealer.HEARTBEAT_TIMEOUT_MS", 1000)
     with ExitStack() as stack:

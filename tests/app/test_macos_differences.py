@@ -13,7 +13,7 @@ import pytest
 from embedq import Broker
 from embedq.platform.sockets import reset_at_close
 from embedq.storage import salvage
-from embedq.workers import file_watcher
+from embedq.workers.watching import file_watcher
 from tests.platforms import needs
 
 

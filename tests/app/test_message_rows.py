@@ -1,7 +1,7 @@
 """Conversion of stored rows to the messages that Queue.peek returns."""
 
 from embedq.app.queue import message_from_row
-from embedq.ids import MessageIds
+from embedq.envelope.ids import MessageIds
 from embedq.storage.rows import Stored
 
 IDS = MessageIds(bytes(16))

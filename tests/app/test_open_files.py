@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.workers.prefetch import PrefetchBuffer
+from embedq.workers.claiming.prefetch import PrefetchBuffer
 
 
 @pytest.mark.parametrize("pool", ["thread", "asyncio"])

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from embedq import Broker, InvalidOption, Queue
-from embedq.jobs.job import JobOptions
-from embedq.workers.option_types import ConsumerOptions, LimitOptions, PoolOptions
+from embedq.jobs.declaring.job import JobOptions
+from embedq.workers.consumer.option_types import ConsumerOptions, LimitOptions, PoolOptions
 
 SHARED = [*PoolOptions.__annotations__, *LimitOptions.__annotations__, "spark"]
 

@@ -20,8 +20,8 @@ from embedq import (
     StaleLease,
     UnknownMessage,
 )
-from embedq.app.client import Client
 from embedq.clock import VirtualClock
+from embedq.node.client import Client
 from tests.processes import TIMEOUT_S
 
 

@@ -7,7 +7,7 @@ import pytest
 from embedq import Broker, Reject, UnknownMessage
 from embedq.broker.batching import run_batches
 from embedq.broker.dead_letters import DEAD_LETTER_BATCH
-from embedq.broker.purge import PURGE_BATCH
+from embedq.broker.maintenance.purge import PURGE_BATCH
 from tests.app.deployments import ROLES, command, drain, hosted
 from tests.polling import wait_until
 

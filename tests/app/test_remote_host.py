@@ -196,7 +196,7 @@ def test_revoked_key_fails_calls_after_the_next_reconnect(
     remote: RemoteSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Otherwise a slow host startup would raise NoHost before the key is refused.
-    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("embedq.node.roles.CONNECT_TIMEOUT_S", 60.0)
     host = remote.host()
     with remote.broker() as broker:
         orders = broker.queue("orders")
@@ -214,7 +214,7 @@ def test_revoked_key_fails_calls_after_the_next_reconnect(
 def assert_no_host(broker: Broker, monkeypatch: pytest.MonkeyPatch, expected: str) -> None:
     """Assert that NoHost mentions `expected`, allowing more time on a slow machine."""
     for timeout in (0.3, 4.0, 30.0):
-        monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", timeout)
+        monkeypatch.setattr("embedq.node.roles.CONNECT_TIMEOUT_S", timeout)
         with pytest.raises(NoHost) as caught:
             broker.queue("orders").put("x")
         if expected in str(caught.value):
@@ -280,7 +280,7 @@ def end_host(process: subprocess.Popen[str], how: str) -> None:
 def test_running_job_keeps_its_lease_across_host_restarts(
     remote: RemoteSetup, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("embedq.node.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
     host = remote.host()
     broker, starts, finish = remote.broker(), [], threading.Event()
 

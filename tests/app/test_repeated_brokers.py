@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker, InvalidOption
-from embedq.app import backend
+from embedq.node import backend
 
 DECORATORS = {"job": "@broker.job", "consumer": "@broker.queue('q').consumer"}
 CREATE = "broker = Broker(PATH)\n"

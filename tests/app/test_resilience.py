@@ -9,8 +9,9 @@ from queue import SimpleQueue
 import pytest
 
 from embedq import Broker, InvalidOption, StoreFailed, WatchedFile
-from embedq.app import failover, folder_watch, roles
+from embedq.app import folder_watch
 from embedq.ipc.host.server import Server
+from embedq.node import failover, roles
 from tests.ipc.tcp import free_port, make_keys
 from tests.platforms import needs
 from tests.processes import run

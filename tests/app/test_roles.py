@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, StoreInUse
-from embedq.app.roles import Node, open_node
 from embedq.broker.host import open_engine
 from embedq.errors import Empty, NoHost
+from embedq.node.roles import Node, open_node
 from tests.app.harness import wait_until
 from tests.ipc.tcp import free_port, make_keys
 from tests.platforms import WINDOWS
@@ -68,7 +68,7 @@ def emits(broker: Broker, event: str) -> bool:
 def test_server_startup_events_reach_subscribers(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.app.runtime.open_node", open_and_stall)
+    monkeypatch.setattr("embedq.node.runtime.open_node", open_and_stall)
     endpoint, keys = f"tcp://127.0.0.1:{free_port()}", make_keys(path.with_name("keys"), "ada")
     assert emits(Broker(path, endpoint=endpoint, keys=keys), "reachable")
     blocked = path.with_name("blocked.db")
@@ -145,7 +145,7 @@ def test_host_events_are_forwarded_to_a_subscribed_client(path: Path) -> None:
 
 
 def test_client_without_a_host_raises_no_host(path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("embedq.node.roles.CONNECT_TIMEOUT_S", 0.1)
     with pytest.raises(NoHost):
         Broker(path, role="client").queue("orders").put("x")
 
@@ -153,6 +153,6 @@ def test_client_without_a_host_raises_no_host(path: Path, monkeypatch) -> None:
 def test_host_without_a_server_raises_store_in_use(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.app.roles.OPEN_ATTEMPTS", 3)
+    monkeypatch.setattr("embedq.node.roles.OPEN_ATTEMPTS", 3)
     with open_engine(path), pytest.raises(StoreInUse):
         Broker(path).queue("orders").put("x")

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq.app.settings import check_arguments, resolve
 from embedq.errors import InvalidOption
+from embedq.node.settings import check_arguments, resolve
 from tests.platforms import WINDOWS, needs, require
 
 PROJECT = """

@@ -16,10 +16,10 @@ import msgspec
 import pytest
 
 from embedq import Broker, EmbedqError, InvalidOption, Limits, StoreFailed, StoreFull
-from embedq.app.settings import check_arguments, resolve
-from embedq.app.sidecar import Sidecar, SidecarConfig, Wakeup
-from embedq.app.sidecar_launcher import SidecarClient, make_config
 from embedq.clock import SystemClock, VirtualClock
+from embedq.node.settings import check_arguments, resolve
+from embedq.node.sidecar import Sidecar, SidecarConfig, Wakeup
+from embedq.node.sidecar_launcher import SidecarClient, make_config
 from embedq.platform.processes import has_ended, watch_process
 from embedq.platform.signals import HANGUP
 from embedq.storage.disk.lockfile import owner_of
@@ -93,7 +93,7 @@ def test_sidecar_shows_its_path_in_ps_and_exits_with_the_last_client(
     command = processes.run(
         ["ps", "-ww", "-o", "args=", "-p", str(pid)], capture_output=True, text=True, check=True
     )
-    assert f"-m embedq.app.sidecar {path}" in command.stdout
+    assert f"-m embedq.node.sidecar {path}" in command.stdout
     broker.stop()
     assert is_closed(path)
     with Broker(path, role="host") as alone:  # the lock is already free
@@ -154,8 +154,8 @@ def test_sidecar_exits_cleanly_after_the_application_is_killed(
 def test_sidecar_exits_if_its_parent_never_connects(path: Path) -> None:
     starter = """
 import os, sys
-from embedq.app.sidecar_launcher import start_sidecar, make_config
-from embedq.app.settings import resolve
+from embedq.node.sidecar_launcher import start_sidecar, make_config
+from embedq.node.settings import resolve
 from embedq import LIMITS
 start_sidecar(make_config(resolve({"path": sys.argv[1]}), LIMITS))
 os._exit(0)
@@ -196,7 +196,7 @@ def test_sidecar_launch_failure_raises_store_failed(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = tmp_path / "python"
-    monkeypatch.setattr("embedq.app.sidecar_launcher.python_executable", lambda: str(broken))
+    monkeypatch.setattr("embedq.node.sidecar_launcher.python_executable", lambda: str(broken))
     with pytest.raises(StoreFailed, match="No such file"):
         Broker(path, sidecar=True).queue("orders").put("x")
     broken.write_text("#!/bin/sh\nexit 3\n")

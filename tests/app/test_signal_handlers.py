@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from embedq import Broker, Queue
-from embedq.app.host import Host
-from embedq.broker.maintenance import Maintenance
+from embedq.broker.maintenance.maintenance import Maintenance
 from embedq.broker.state import Waiter
 from embedq.errors import EmbedqError, Empty, QueueFull, UsageError
+from embedq.node.host import Host
 from tests.platforms import needs
 
 OUTER: dict[str, Callable[[Broker], object]] = {

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from embedq import Broker, QueueFull, gather
-from embedq.broker import stalls
+from embedq.broker.waiting import stalls
 from tests.app.harness import spawn
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -122,7 +122,7 @@ def test_handler_that_waits_for_a_working_handler_gives_no_warning(app, caplog):
 CRAWLER = """
 import asyncio, logging, sys
 from embedq import Broker
-from embedq.broker import stalls
+from embedq.broker.waiting import stalls
 
 stalls.WARN_AFTER_S = 0.2
 logging.basicConfig(filename={log!r})

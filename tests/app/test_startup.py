@@ -19,16 +19,17 @@ asyncio click cronsim difflib multiprocessing socket sqlite_utils ssl subprocess
 tempfile tomllib watchdog zmq zoneinfo
 concurrent.futures.process
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
-embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redactor
+embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redaction.redactor
 embedq.storage.backup embedq.storage.postgres embedq.storage.verify psycopg
-embedq.workers.manager embedq.workers.options embedq.workers.runner embedq.workers.spec
+embedq.workers.manager embedq.workers.consumer.options embedq.workers.calling.runner
+embedq.workers.consumer.spec
 """.split()
 SCRIPT = """
 import gc, sys
 gc.disable = gc.freeze = None  # The collector belongs to the application.
 before = set(sys.modules)
 from embedq import Broker
-from embedq.app import host
+from embedq.node import host
 host.SERVE_DELAY_S = 3600  # the script must not depend on the speed of the machine
 broker = Broker("q.db")
 broker.queue("q").put("hello")
@@ -43,7 +44,7 @@ print(*set(sys.modules) - before)
 PRODUCER = """
 import atexit, os, sys, time
 from embedq import Broker
-from embedq.app import host
+from embedq.node import host
 from embedq.support import lazy_modules
 host.SERVE_DELAY_S = lazy_modules.LOAD_DELAY_S = {delay}
 broker = Broker("q.db")
@@ -56,9 +57,9 @@ handle = work.enqueue("hello")
 #: What no process loads for enqueuing or listing jobs.
 NOT_FOR_JOBS = """
 asyncio cronsim multiprocessing psycopg sqlite_utils ssl watchdog
-embedq.app.outbox embedq.ipc.host.server embedq.jobs.context embedq.jobs.dispatch
+embedq.outbox embedq.ipc.host.server embedq.jobs.context embedq.jobs.running.dispatch
 embedq.jobs.step_errors embedq.jobs.workflows embedq.net embedq.spark embedq.storage.postgres
-embedq.storage.salvage embedq.web embedq.workers.manager embedq.workers.runner
+embedq.storage.salvage embedq.web embedq.workers.manager embedq.workers.calling.runner
 """.split()
 NOT_FOR_PRODUCERS = ["click", "embedq.access.host_view", "embedq.jobs.inspection.search"]
 
@@ -219,7 +220,7 @@ def test_thread_that_outlives_the_main_thread_keeps_its_broker(tmp_path):
     script = """
 import threading
 from embedq import Broker
-from embedq.app import host
+from embedq.node import host
 host.SERVE_DELAY_S = 3600
 broker = Broker("q.db")
 broker.queue("q").put(1)

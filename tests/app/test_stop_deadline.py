@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.app import host_preference, sidecar_launcher
 from embedq.errors import StoreBusy, StoreClosed
+from embedq.node import host_preference, sidecar_launcher
 from embedq.platform.process_tree import descendants
 from embedq.platform.processes import has_exited
 from embedq.platform.signals import send_signal
@@ -31,10 +31,10 @@ needs_sigstop = pytest.mark.skipif(sys.platform == "win32", reason="Windows has 
 APPLICATION = """
 import asyncio, os, sys, time
 from embedq import Broker, RetryPolicy
-from embedq.app import client, host_preference
+from embedq.node import client, host_preference
 from embedq.ipc.client import connection
 from embedq.workers import manager, shutdown
-from embedq.workers.process_pool import ProcessPool
+from embedq.workers.pools.process_pool import ProcessPool
 
 client._HOST_TIMEOUT_S = client._POSTGRES_HOST_TIMEOUT_S = None
 connection._STOPPING_TIMEOUT_S = 3600

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from embedq import Broker, InvalidOption, RetryPolicy, StreamNotFound, UsageError
 from embedq.broker.dispositions import Nack
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.metrics import Collector
 from embedq.spark.streams import guard, supervision
 from embedq.testing import Sandbox

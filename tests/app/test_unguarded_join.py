@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = """
 import asyncio
 from embedq import Broker
-from embedq.app import join
+from embedq.app.running import join
 
 join.WARN_AFTER_S = 0.05
 broker = Broker("q.db")

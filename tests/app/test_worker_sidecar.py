@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.app import host_preference, process_reporter, sidecar_launcher
+from embedq.app.running import process_reporter
 from embedq.errors import JobFailed
 from embedq.ipc.client.host_wait import HostWait
+from embedq.node import host_preference, sidecar_launcher
 from embedq.platform.processes import has_exited
 from embedq.platform.signals import KILL
 from embedq.storage.postgres import election

@@ -125,12 +125,12 @@ def test_tests_have_no_fixed_sleeps() -> None:
 @pytest.mark.parametrize(
     ("path", "source"),
     [
-        ("embedq/broker/put.py", "import sqlite3"),
+        ("embedq/broker/puts/put.py", "import sqlite3"),
         ("embedq/names.py", "import zmq"),
         ("embedq/names.py", "from click import echo"),
         ("embedq/message.py", "import time"),
         ("embedq/payload.py", "import pickle"),
-        ("embedq/ids.py", "import pydantic"),
+        ("embedq/envelope/ids.py", "import pydantic"),
         ("embedq/storage/store.py", "def f():\n    from embedq_transports import tmq"),
         ("embedq/storage/store.py", "import transports.embedq_transports"),
     ],

@@ -54,7 +54,7 @@ def test_no_wait_depends_on_the_timeout_of_a_simple_queue() -> None:
     # In these files, the next signal or other event ends a wait that has missed its timeout.
     # `Signals` must use the queue, which gevent patches even if it does not patch threads.
     allowed = {
-        PACKAGE / x for x in ("workers/shutdown.py", "cli/commands/dev.py", "app/sidecar.py")
+        PACKAGE / x for x in ("workers/shutdown.py", "cli/commands/dev.py", "node/sidecar.py")
     }
     assert set(found) == allowed, "the call can miss its timeout; use embedq.support.wakeup"
 

@@ -15,10 +15,10 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from embedq import payload
-from embedq.app.backend import BackendHolder
 from embedq.cli.application import _flask_factory
+from embedq.node.backend import BackendHolder
 from embedq.support.imports import imported_module, is_importing
-from embedq.workers import worker_context
+from embedq.workers.child import worker_context
 
 ROOT = Path(__file__).parents[2]
 #: The uses of `sys.modules`, by file and function.
@@ -26,13 +26,13 @@ ALLOWED = {
     "embedq/support/imports.py:imported_module": "implements the rule",
     "embedq/support/imports.py:is_importing": "implements the rule",
     "embedq/support/lazy.py:lazy_getattr": "sets an attribute of the calling package",
-    "embedq/app/host.py:_may_be_short_script": "tests names, and a running import counts",
+    "embedq/node/host.py:_may_be_short_script": "tests names, and a running import counts",
     "embedq/jobs/encoding/annotations.py:_import": "tests a name before a regular import",
     "embedq/jobs/step_errors/stored_errors.py:decode_error": "tests a name after a regular import",
     "embedq/jobs/step_errors/stored_errors.py:_classes": "includes a running import",
     "embedq/jobs/workflows/code_changes.py:_namespace": "a job can run during its module's import",
     "embedq/spark/dependencies.py:is_installed": "tests a name, and a running import counts",
-    "embedq/workers/main_module.py:load": "replaces the main module",
+    "embedq/workers/child/main_module.py:load": "replaces the main module",
 }
 
 

@@ -140,7 +140,7 @@ ANY_BROKER = {
     "fork hook of embedq.support.spawning": 1,
     "fork hook of embedq.workers.shutdown": 1,
 }
-STARTED = ANY_BROKER | {"exit handler of embedq.app.process_exit": 1}
+STARTED = ANY_BROKER | {"exit handler of embedq.app.running.process_exit": 1}
 HOST = STARTED | {"fork hook of embedq.support.fork": 2}
 ZEROMQ_CONTEXT = {"thread ZMQbg/IO/0": 1, "thread ZMQbg/Reaper": 1, "file descriptor": 5}
 LOGGER_METHODS = {
@@ -148,14 +148,14 @@ LOGGER_METHODS = {
     "replaced logging.Logger.isEnabledFor": 1,
 }
 PROCESS_POOL = {
-    "exit handler of embedq.workers.process_pool": 1,
+    "exit handler of embedq.workers.pools.process_pool": 1,
     "child process": 1,  # the resource tracker
     "file descriptor": 3,  # its pipe, and two for the shared memory of multiprocessing
 }
 WATCHDOG_FILTER = {"filters of logger watchdog.observers.inotify": 1}
 OUTBOX_HOOKS = {
-    "fork hook of embedq.app.outbox.lookups": 1,
-    "fork hook of embedq.app.outbox.relay": 1,
+    "fork hook of embedq.outbox.lookups": 1,
+    "fork hook of embedq.outbox.relay": 1,
 }
 
 

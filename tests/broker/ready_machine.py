@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from embedq.broker.ready import Entry, ReadyIndex, Timeline
+from embedq.broker.claims.ready import Entry, ReadyIndex, Timeline
 from embedq.storage import tail
 from embedq.storage.rows import Chunk, DueChunk, LastDelivery, Waiting
 

@@ -6,12 +6,12 @@ import dataclasses
 import threading
 from collections.abc import Sequence
 
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.dispositions import UNSTARTED
-from embedq.broker.encoding import checksum, row_from_draft
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.put import PlainPut, RowsPut
+from embedq.broker.puts.encoding import checksum, row_from_draft
+from embedq.broker.puts.put import PlainPut, RowsPut
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.limits import LIMITS
 from embedq.storage.ops import PutPlain

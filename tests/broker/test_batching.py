@@ -8,10 +8,10 @@ from embedq import Broker
 from embedq.broker import batching
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import AckWithResult
-from embedq.broker.group_removal import RemoveGroupTask, remove_group
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.purge import collect_settled
-from embedq.broker.staging import PlainBodies, encode_messages, put_through
+from embedq.broker.maintenance.purge import collect_settled
+from embedq.broker.puts.staging import PlainBodies, encode_messages, put_through
+from embedq.broker.queues.group_removal import RemoveGroupTask, remove_group
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
 from embedq.storage.inspect import check

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from embedq.broker import gaps, state
+from embedq.broker import state
+from embedq.broker.maintenance import gaps
 from embedq.storage.ops import SaveGaps
 from embedq.storage.salvage import salvage
 from tests.broker.support import die, open_test_engine, seqs

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import StoreBusy
-from embedq.lifecycle import Reason
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Pause

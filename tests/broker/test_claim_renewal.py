@@ -8,9 +8,9 @@ from contextlib import nullcontext
 import pytest
 
 from embedq import Broker
-from embedq.broker import claim
-from embedq.broker.acks import ReleaseTask
+from embedq.broker.claims import claim
 from embedq.broker.core import CompositeTask
+from embedq.broker.settlement.acks import ReleaseTask
 from embedq.broker.state import Waiter
 from embedq.errors import StoreFailed
 from embedq.message import draft

@@ -10,14 +10,14 @@ from zlib import crc32
 
 import pytest
 
-from embedq.broker.claim import ClaimRequest, ClaimTask
+from embedq.broker.claims.claim import ClaimRequest, ClaimTask
 from embedq.broker.core import CompositeTask
 from embedq.broker.dispositions import ACK, Nack
-from embedq.broker.encoding import row_from_draft
 from embedq.broker.engine import Engine
-from embedq.broker.group_removal import remove_group
 from embedq.broker.host import open_engine
-from embedq.broker.put import PlainPut, RowsPut
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.put import PlainPut, RowsPut
+from embedq.broker.queues.group_removal import remove_group
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter, Waiters
 from embedq.clock import VirtualClock
 from embedq.errors import GroupNotFound, StoreClosed
@@ -313,7 +313,7 @@ def served(engine: Engine, count: int, timeout: float) -> int:
 
 
 def test_maintenance_recovers_a_lost_wakeup(monkeypatch) -> None:
-    monkeypatch.setattr("embedq.broker.maintenance.INTERVAL_S", 0.02)
+    monkeypatch.setattr("embedq.broker.maintenance.maintenance.INTERVAL_S", 0.02)
     with open_engine(":memory:") as engine:
         assert served(engine, 6, timeout=TIMEOUT_S) == 6
 
@@ -326,7 +326,7 @@ def test_lost_wakeup_is_detected_without_maintenance() -> None:
 
 @pytest.mark.slow
 def test_due_message_wakes_maintenance_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("embedq.broker.maintenance.INTERVAL_S", 3_600.0)
+    monkeypatch.setattr("embedq.broker.maintenance.maintenance.INTERVAL_S", 3_600.0)
     with open_engine(":memory:") as engine:
         queue = engine.queue("orders")
         group = engine.group(queue)

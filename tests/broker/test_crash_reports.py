@@ -8,14 +8,13 @@ from pathlib import Path
 import pytest
 
 from embedq import QueuePolicy
-from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.broker.dead_letters import DeadLetterReader
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.recovery.crash_reports import crash_summary, describe_crash
 from embedq.broker.state import GroupState
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import StoreFailed
-from embedq.events import Notice
-from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.disk.crashlog import (
@@ -25,6 +24,7 @@ from embedq.storage.disk.crashlog import (
     USED_BY_OTHER_STORE,
 )
 from embedq.storage.rows import CrashReport
+from embedq.telemetry.events import Notice
 from tests.storage.crash_files import CRASH, FRAMES, simulate_kill
 
 DAY = 86_400_000

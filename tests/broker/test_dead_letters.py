@@ -11,8 +11,8 @@ from embedq.broker.dispositions import Nack, Rejected
 from embedq.broker.engine import Engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import InvalidOption, UnknownMessage
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo, draft
 
 

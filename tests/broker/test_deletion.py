@@ -6,14 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 import pytest
 
-from embedq.broker import deletion
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.jobs.suspension import Children, WaitRequest
-from embedq.broker.join import join
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.registry import DeclareGroupTask
-from embedq.broker.staging import PlainBodies
+from embedq.broker.puts.staging import PlainBodies
+from embedq.broker.queues import deletion
+from embedq.broker.queues.registry import DeclareGroupTask
+from embedq.broker.waiting.join import join
 from embedq.errors import GroupNotFound, QueueNotFound, StaleLease
 from embedq.message import Draft, ErrorInfo, draft
 from embedq.policy import QueuePolicy

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from embedq.broker.delivery import CancelToken, Delivery
 from embedq.broker.engine import Engine
+from embedq.broker.settlement.delivery import CancelToken, Delivery
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.decisions import Reject, Retry

@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from embedq.broker import scan_starts
+from embedq.broker.claims import scan_starts
+from embedq.broker.claims.successors import KeyHead, claim_successors, settle_successors
 from embedq.broker.host import open_engine
-from embedq.broker.successors import KeyHead, claim_successors, settle_successors
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.storage.ops.scan_starts import SaveScanStarts

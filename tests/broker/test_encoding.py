@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from embedq.broker.encoding import checksum, row_from_draft
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.puts.encoding import checksum, row_from_draft
 from embedq.errors import LimitExceeded
 from embedq.limits import LIMITS
 from embedq.message import Draft, draft

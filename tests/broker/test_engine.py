@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import (
     ForkedBroker,
     InvalidOption,
@@ -21,7 +22,6 @@ from embedq.errors import (
     StoreClosed,
     UnknownMessage,
 )
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import AttemptRecord, ErrorInfo, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Op

@@ -10,13 +10,13 @@ from functools import partial
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask, deliverable_leases
+from embedq.broker.claims.claim import ClaimTask, ReleaseAbandonedTask, deliverable_leases
+from embedq.broker.claims.ready import SeqSet
+from embedq.broker.claims.refill import refill_index
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.host import open_engine
 from embedq.broker.limits import fair as fair_limiter, limiter, scope
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.ready import SeqSet
-from embedq.broker.refill import refill_index
 from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
 from embedq.message import draft

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.acks import AckTask, SettleTask
-from embedq.broker.claim import ClaimTask, deliverable_leases
+from embedq.broker.claims.claim import ClaimTask, deliverable_leases
 from embedq.broker.dispositions import ACK, RELEASED, Rejected
 from embedq.broker.engine import Engine
-from embedq.broker.group_removal import remove_group
 from embedq.broker.host import open_engine
-from embedq.broker.purge import purge_group, purge_queue
-from embedq.broker.put import put_bounded
-from embedq.broker.retries import CrashTask
+from embedq.broker.maintenance.purge import purge_group, purge_queue
+from embedq.broker.puts.put import put_bounded
+from embedq.broker.queues.group_removal import remove_group
+from embedq.broker.settlement.acks import AckTask, SettleTask
+from embedq.broker.settlement.retries import CrashTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.errors import EmbedqError, StoreFull
 from embedq.message import ErrorInfo, draft

@@ -217,6 +217,8 @@ def test_failed_import_of_the_verifier_releases_the_file(path: Path, monkeypatch
 @pytest.mark.parametrize("enabled", [False, True])
 def test_maintenance_option(monkeypatch, enabled):
     started = []
-    monkeypatch.setattr("embedq.broker.maintenance.Maintenance.start", lambda _: started.append(1))
+    monkeypatch.setattr(
+        "embedq.broker.maintenance.maintenance.Maintenance.start", lambda _: started.append(1)
+    )
     open_engine(":memory:", maintenance=enabled).close()
     assert bool(started) is enabled

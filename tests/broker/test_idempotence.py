@@ -11,9 +11,9 @@ import pytest
 from embedq import QueuePolicy
 from embedq.broker.aio import LoopWaiter, aput_idempotent
 from embedq.broker.core import ExclusiveOpsTask
-from embedq.broker.encoding import plain_row
 from embedq.broker.engine import Engine
-from embedq.broker.idempotence import IdempotentPuts, RequestLog
+from embedq.broker.puts.encoding import plain_row
+from embedq.broker.recovery.idempotence import IdempotentPuts, RequestLog
 from embedq.errors import LimitExceeded, QueueFull, StoreFull
 from embedq.limits import Limits
 from embedq.storage.memory import MemoryStore

@@ -8,16 +8,16 @@ import pytest
 
 from embedq import Broker, QueuePolicy
 from embedq.access.status_reader import StatusReader
-from embedq.broker import interruptions
+from embedq.broker.claims.refill import refill_index
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import Nack
 from embedq.broker.host import open_engine
-from embedq.broker.refill import refill_index
+from embedq.broker.recovery import interruptions
+from embedq.envelope.lifecycle import Outcome
 from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.ipc.progress.table import Progress
 from embedq.ipc.progress.tracker import HostTracker
 from embedq.ipc.runtime_dir import previous_sessions
-from embedq.lifecycle import Outcome
 from embedq.message import draft
 from embedq.storage.ops import OpenSession
 from embedq.storage.read.open_deliveries import unreported_attempts

@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from embedq.broker.idle import IdleWait
-from embedq.broker.join import ajoin, join
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.state import Waiter
+from embedq.broker.waiting.idle import IdleWait
+from embedq.broker.waiting.join import ajoin, join
 from embedq.errors import StoreClosed
 from embedq.message import draft
 from tests.broker.support import TIMEOUT_S, die, open_test_engine

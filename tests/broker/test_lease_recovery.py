@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from embedq import QueuePolicy
+from embedq.broker.claims.leases import RecoveredLease, RecoveredLeases
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import Rejected
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.lease_recovery import PresentedLease, ReissueTask
-from embedq.broker.leases import RecoveredLease, RecoveredLeases
+from embedq.broker.recovery.lease_recovery import PresentedLease, ReissueTask
 from embedq.broker.state import GroupState
 from embedq.clock import VirtualClock
-from embedq.events import Notice
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import Draft
 from embedq.storage.ops import SESSION_TTL_MS, OpenSession
+from embedq.telemetry.events import Notice
 
 TOKEN = bytes(range(16))
 Reopen = Callable[..., tuple[Engine, GroupState]]

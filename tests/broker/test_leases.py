@@ -11,12 +11,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, abandon_claim, abandon_wait
+from embedq.broker.claims.claim import ClaimTask, abandon_claim, abandon_wait
+from embedq.broker.claims.leases import Deadlines
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.leases import Deadlines
-from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError, StoreBusy, StoreCorrupt, StoreFull
@@ -153,7 +153,7 @@ def test_renewal_uses_the_queue_lease_duration() -> None:
 
 
 def test_sweep_keeps_the_earliest_deadline_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("embedq.broker.leases._SWEEP_THRESHOLD", 2)
+    monkeypatch.setattr("embedq.broker.claims.leases._SWEEP_THRESHOLD", 2)
     table, deadlines = FakeGroup(), Deadlines()
     deadlines.add(10.0, [table.lease(1, 1, 10.0)])
     deadlines.add(3600.0, [table.lease(2, 2, 3600.0)])
@@ -165,7 +165,7 @@ def test_sweep_keeps_the_earliest_deadline_first(monkeypatch: pytest.MonkeyPatch
 
 
 def test_cost_of_tracking_held_leases_is_linear(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("embedq.broker.leases._SWEEP_THRESHOLD", 2)
+    monkeypatch.setattr("embedq.broker.claims.leases._SWEEP_THRESHOLD", 2)
     table, deadlines = FakeGroup(), Deadlines()
     leases = [table.lease(seq, seq, 10.0) for seq in range(100)]
     table.leases = Mock(wraps=table.leases)

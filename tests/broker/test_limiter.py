@@ -5,13 +5,13 @@ import random
 
 import pytest
 
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import ACK, Released
 from embedq.broker.host import open_engine
-from embedq.broker.lease_recovery import expect_sessions
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.retries import CrashTask
+from embedq.broker.recovery.lease_recovery import expect_sessions
+from embedq.broker.settlement.retries import CrashTask
 from embedq.broker.state import Waiter
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo

@@ -11,11 +11,11 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.engine import Engine
-from embedq.broker.group_removal import remove_group
+from embedq.broker.queues.group_removal import remove_group
 from embedq.broker.state import GroupState, QueueState, Waiter
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import StoreBusy, StoreCorrupt, StoreFailed
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.sqlite import SqliteStore
@@ -415,7 +415,9 @@ def test_a_due_message_survives_an_error_while_it_is_promoted(
 
 @pytest.mark.parametrize("error", [MemoryError(), SystemExit()])
 def test_run_raises_if_the_maintenance_thread_fails(path, monkeypatch, error):
-    monkeypatch.setattr("embedq.broker.maintenance.Maintenance._sleep_time", raiser(error))
+    monkeypatch.setattr(
+        "embedq.broker.maintenance.maintenance.Maintenance._sleep_time", raiser(error)
+    )
     with pytest.raises(StoreFailed) as caught:
         Broker(path).run()
     assert caught.value.__cause__ is error

@@ -17,7 +17,7 @@ MINUTE_S = 61
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
-    monkeypatch.setattr("embedq.broker.maintenance.SESSION_BATCH", FEW)
+    monkeypatch.setattr("embedq.broker.maintenance.maintenance.SESSION_BATCH", FEW)
 
 
 def visit(engine: Engine, queue: str) -> int:

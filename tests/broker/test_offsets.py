@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from embedq.broker.engine import Engine
-from embedq.broker.maintenance import SaveCounts
+from embedq.broker.maintenance.maintenance import SaveCounts
 from embedq.broker.state import GroupState
 from embedq.clock import VirtualClock
 from embedq.errors import GroupNotFound, InvalidName, InvalidOption, MessagesGone, QueueNotFound
-from embedq.events import Notice
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
 from embedq.storage.read.scan import ScanRequest
+from embedq.telemetry.events import Notice
 from tests.broker.support import open_test_engine
 
 pytestmark = pytest.mark.usefixtures("path", "queue")

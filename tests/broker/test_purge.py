@@ -9,8 +9,8 @@ import pytest
 from embedq.broker.dispositions import ACK
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
+from embedq.broker.maintenance.purge import PURGE_BATCH, purge_group, purge_queue
 from embedq.broker.monitoring.stats import broker_stats, queue_stats
-from embedq.broker.purge import PURGE_BATCH, purge_group, purge_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease

@@ -11,13 +11,13 @@ import pytest
 from msgspec.structs import replace
 
 from embedq.broker.aio import LoopWaiter, aput_drafts, aput_idempotent
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.core import ExclusiveOpsTask
-from embedq.broker.encoding import plain_row
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.idempotence import RequestLog
-from embedq.broker.put import BoundedPut, PutRequest, put_bounded, queue_length
+from embedq.broker.puts.encoding import plain_row
+from embedq.broker.puts.put import BoundedPut, PutRequest, put_bounded, queue_length
+from embedq.broker.recovery.idempotence import RequestLog
 from embedq.broker.state import QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import draft

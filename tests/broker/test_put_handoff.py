@@ -8,13 +8,13 @@ from collections.abc import Sequence
 
 import pytest
 
-from embedq.broker.acks import ReleaseTask
-from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.claims.claim import ClaimTask, abandon_wait
 from embedq.broker.dispositions import ACK, Nack
-from embedq.broker.encoding import checksum
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.idempotence import IdempotentPuts, RequestLog
+from embedq.broker.puts.encoding import checksum
+from embedq.broker.recovery.idempotence import IdempotentPuts, RequestLog
+from embedq.broker.settlement.acks import ReleaseTask
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import VirtualClock
 from embedq.errors import StoreFull

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from embedq.broker.ready import PRIORITY_LEVELS, Entry, ReadyIndex, Timeline
+from embedq.broker.claims.ready import PRIORITY_LEVELS, Entry, ReadyIndex, Timeline
 from embedq.storage import tail
 from embedq.storage.rows import Chunk, DueChunk, Waiting
 from tests.broker.ready_machine import ReadyMachine

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import Phase, given, settings, strategies as st
 
-from embedq.broker.ready import START, Timeline
+from embedq.broker.claims.ready import START, Timeline
 
 
 def bounded(limit: int = 2, *waiting: tuple[int, int]) -> Timeline:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker, InvalidOption, Queue
-from embedq.broker.redaction import HIDDEN, Patterns, safe_redactor
-from embedq.events import Notice
+from embedq.broker.redaction.redaction import HIDDEN, Patterns, safe_redactor
+from embedq.telemetry.events import Notice
 
 SECRET = "s3cret-0f9a"
 PATTERN = r"s3cret-\w+"

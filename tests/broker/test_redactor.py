@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from embedq.broker.redaction import HIDDEN, Patterns
-from embedq.broker.redaction_rules import position_rules, setting_rules
-from embedq.broker.redactor import UNAVAILABLE, Redactor
+from embedq.broker.redaction.redaction import HIDDEN, Patterns
+from embedq.broker.redaction.redaction_rules import position_rules, setting_rules
+from embedq.broker.redaction.redactor import UNAVAILABLE, Redactor
 
 
 def stored(patterns=(), names=(), parameters=()):

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.refill import rebuild_index
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy

@@ -8,7 +8,7 @@ import pytest
 
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.registry import DeclareGroupTask, DeclareQueueTask
+from embedq.broker.queues.registry import DeclareGroupTask, DeclareQueueTask
 from embedq.errors import GroupNotFound, InvalidName, InvalidOption, QueueNotFound, StoreBusy
 from embedq.policy import QueuePolicy
 

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from embedq.broker import expiry
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.engine import Engine
+from embedq.broker.maintenance import expiry
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from tests.broker.support import die, open_test_engine, seqs

@@ -13,11 +13,11 @@ from embedq.broker.aio import settle_crashed
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.idle import IdleWait
-from embedq.broker.retries import CrashTask
+from embedq.broker.settlement.retries import CrashTask
 from embedq.broker.state import GroupState, Lease, Waiter
+from embedq.broker.waiting.idle import IdleWait
 from embedq.clock import VirtualClock
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import Draft
 from tests.broker.support import die, wait
 
@@ -364,5 +364,5 @@ def test_healthy_message_survives_many_poison_messages(opened: Opened) -> None:
 def test_scenario_detects_missing_isolation(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("embedq.broker.claim.limit_claim", lambda *arguments: arguments[-1])
+    monkeypatch.setattr("embedq.broker.claims.claim.limit_claim", lambda *arguments: arguments[-1])
     assert dead_after_poison(opened) > POISON

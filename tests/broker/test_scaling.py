@@ -4,7 +4,7 @@ import tracemalloc
 
 import pytest
 
-from embedq.broker.ready import Entry, ReadyIndex
+from embedq.broker.claims.ready import Entry, ReadyIndex
 
 
 def sqlite_steps_per_ack(engine, size, order):

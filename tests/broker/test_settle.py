@@ -6,15 +6,15 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from embedq.broker.acks import DropLeasesTask
 from embedq.broker.dispositions import ACK, RELEASED, Disposition, Nack, Rejected
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.retries import LeaseExpiryTask
+from embedq.broker.settlement.acks import DropLeasesTask
+from embedq.broker.settlement.retries import LeaseExpiryTask
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import StaleLease, UnknownMessage
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Cancel

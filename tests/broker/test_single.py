@@ -5,12 +5,12 @@ import sqlite3
 
 import pytest
 
+from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES
+from embedq.broker.claims.single import AckOneTask, ClaimOneTask, claim_one
 from embedq.broker.dispositions import ACK, RELEASED, Nack
-from embedq.broker.large_bodies import LARGE_BODY_BYTES
-from embedq.broker.single import AckOneTask, ClaimOneTask, claim_one
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import GroupNotFound, StoreBusy
-from embedq.lifecycle import Reason
 from embedq.message import Draft
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Ack as AckOp, Start

@@ -11,7 +11,7 @@ import pytest
 from embedq.broker.batching import run_batches
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.staging import (
+from embedq.broker.puts.staging import (
     SINGLE_USE_PREFIX,
     MessageSpec,
     MessageSpecs,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from embedq.broker.ready import Entry
+from embedq.broker.claims.ready import Entry
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.policy import QueuePolicy
 from embedq.storage.memory import MemoryStore

@@ -2,7 +2,7 @@
 
 import pytest
 
-from embedq.broker.successors import KeyHead, claim_successors, settle_successors
+from embedq.broker.claims.successors import KeyHead, claim_successors, settle_successors
 from embedq.message import draft
 
 

@@ -12,7 +12,7 @@ from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.host import open_engine
 from embedq.broker.jobs.result_waits import report_wait
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.retries import MAX_DELAY_S, CrashTask, delaying_leases
+from embedq.broker.settlement.retries import MAX_DELAY_S, CrashTask, delaying_leases
 from embedq.clock import VirtualClock
 from embedq.storage.ops import CloseSession, OpenSession, RemoveSessions
 from embedq.storage.read.sessions import parent_or_self

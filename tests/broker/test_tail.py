@@ -12,7 +12,7 @@ from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, Lease, QueueState
 from embedq.clock import VirtualClock
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import draft
 from embedq.policy import QueuePolicy
 from embedq.storage.inspect import check

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask
+from embedq.broker.claims.claim import ClaimTask, ReleaseAbandonedTask
 from embedq.broker.dispositions import RELEASED
 from embedq.broker.engine import Engine
-from embedq.broker.expiry import ExpireMessagesTask
-from embedq.broker.maintenance import SaveCounts
-from embedq.broker.registry import DeclareGroupTask
+from embedq.broker.maintenance.expiry import ExpireMessagesTask
+from embedq.broker.maintenance.maintenance import SaveCounts
+from embedq.broker.queues.registry import DeclareGroupTask
 from embedq.broker.state import GroupState, QueueState
 from embedq.clock import VirtualClock
 from embedq.errors import StoreBusy

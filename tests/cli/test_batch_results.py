@@ -7,7 +7,7 @@ import pytest
 
 from embedq import Broker, Reject
 from embedq.access.host_view import HostView
-from embedq.broker.redaction import HIDDEN
+from embedq.broker.redaction.redaction import HIDDEN
 from embedq.cli.exits import Exit
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S

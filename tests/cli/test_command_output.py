@@ -8,12 +8,12 @@ import sys
 import pytest
 
 from embedq import Broker
-from embedq.support.command_output import (
+from embedq.telemetry.command_output import (
     flush_printed_lines,
     keep_loggers_enabled,
     keep_root_handler,
 )
-from embedq.support.log_records import LOGGERS
+from embedq.telemetry.log_records import LOGGERS
 from tests import processes
 
 CONFIGURATIONS = {
@@ -58,7 +58,7 @@ configure("import")
     raise ValueError("card declined")
 """
 DJANGO = """
-import embedq.events  # creates the loggers before Django configures logging
+import embedq.telemetry.events  # creates the loggers before Django configures logging
 INSTALLED_APPS = ["embedq.contrib.django", "shop"]
 EMBEDQ = {"PATH": "q.db"}
 LOGGING = {"version": 1}

@@ -17,7 +17,7 @@ from embedq.cli.commands.dev import Child, Log, Supervisor
 from embedq.errors import StoreFailed
 from embedq.storage.disk.lockfile import owner_of
 from embedq.storage.sqlite import SqliteStore
-from embedq.workers.reload import SourceTree
+from embedq.workers.watching.reload import SourceTree
 from tests.app.harness import ROOT, wait_until
 from tests.cli.dev_project import APP, QUICK_RESTART, Project, alive
 from tests.interop.sspq_client import SEND, packet
@@ -106,7 +106,7 @@ def test_handlers_finish_within_the_grace_period_or_are_released(project):
 
 #: Makes every call count as a Spark write that must finish.
 WRITING = """
-from embedq.workers.thread_pool import ThreadPool
+from embedq.workers.pools.thread_pool import ThreadPool
 ThreadPool.is_writing = property(lambda pool: pool.busy)
 """
 
@@ -142,8 +142,8 @@ def test_worker_processes_are_reloaded_and_ctrl_c_stops_everything(project):
 
 def test_killed_child_is_restarted_and_exits_when_its_parent_is_killed(project):
     quick_stop = (
-        "import embedq.app.client, embedq.ipc.client.connection\n"
-        "embedq.app.client._HOST_TIMEOUT_S = 1.0\n"
+        "import embedq.node.client, embedq.ipc.client.connection\n"
+        "embedq.node.client._HOST_TIMEOUT_S = 1.0\n"
         "embedq.ipc.client.connection._STOPPING_TIMEOUT_S = 0.2\n"
     )
     project.write("v1", extra=quick_stop)

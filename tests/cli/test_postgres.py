@@ -23,7 +23,7 @@ from embedq.cli.passwords import mask_passwords
 from embedq.cli.program import program
 from embedq.errors import InvalidOption, NoHost
 from embedq.ipc.client.admin import connect_admin
-from embedq.jobs.failures import redrive_command
+from embedq.jobs.running.failures import redrive_command
 from embedq.storage.postgres import inspect
 from embedq.storage.read import browse
 from embedq.support import database_url

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from embedq.cli.output import restore_logging, show_warnings
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from embedq.workers.reporting.console_log import ConsoleHandler, ConsoleOptions
 
 
 @pytest.fixture
@@ -38,7 +38,9 @@ def test_failure_is_printed_if_it_reaches_no_handler_of_the_application(
     restore_logging(always=always)
     if always:
         monkeypatch.setattr(ConsoleHandler, "installed", None)
-        monkeypatch.setattr("embedq.workers.console_log.redact_before_escaping", lambda _: None)
+        monkeypatch.setattr(
+            "embedq.workers.reporting.console_log.redact_before_escaping", lambda _: None
+        )
         ConsoleHandler.install(ConsoleOptions("error", overrides=False))
     logger.error("the job failed")
     assert capsys.readouterr().err.count("the job failed") == 1

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.app.host import Host
+from embedq.node.host import Host
 from embedq.storage.disk.lockfile import owner_of
 from tests.app.harness import ROOT, wait_until
 from tests.cli.harness import EMBEDQ

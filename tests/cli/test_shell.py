@@ -13,7 +13,7 @@ from embedq import Broker
 from embedq.cli.line_input import Input
 from embedq.errors import InvalidOption
 from embedq.platform.shell import is_terminal, quote
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from embedq.workers.reporting.console_log import ConsoleHandler, ConsoleOptions
 from tests import processes
 from tests.cli.harness import EMBEDQ
 from tests.platforms import windows_only

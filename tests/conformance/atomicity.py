@@ -7,8 +7,8 @@ from typing import overload
 
 import pytest
 
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import EmbedqError, StorageError
-from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import (
     Ack,

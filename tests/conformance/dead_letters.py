@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.ops import ExpireWithoutGroup, Fail, MoveToDead, PurgeDead, Redrive, Start

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import GroupNotFound
-from embedq.lifecycle import Outcome
 from embedq.storage.ops import Fail, PutRows, Redelivery, Release, ReleaseUntil, Start
 from embedq.storage.rows import DeliveryRow, Load, LoadDue
 from tests.conformance.scenario import (

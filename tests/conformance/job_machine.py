@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from embedq.broker.limits.quotas import hold_name
-from embedq.lifecycle import Reason
+from embedq.envelope.lifecycle import Reason
 from embedq.message import Draft
 from embedq.storage import ops
 from embedq.storage.ops.limits import EndHold, SaveQuota

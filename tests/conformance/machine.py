@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import (

@@ -13,6 +13,8 @@ from zlib import crc32
 import msgspec
 
 from embedq.clock import Clock, SystemClock
+from embedq.envelope.ids import KEY_BYTES, new_store_key
+from embedq.envelope.lifecycle import FINAL, Outcome, Reason
 from embedq.errors import (
     EmbedqError,
     GroupNotFound,
@@ -21,8 +23,6 @@ from embedq.errors import (
     StorageError,
     StoreClosed,
 )
-from embedq.ids import KEY_BYTES, new_store_key
-from embedq.lifecycle import FINAL, Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import ops, staged, tail

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage.ops import PutRows, Redelivery, Start
 from embedq.storage.rows import Stored
 from tests.conformance.scenario import (

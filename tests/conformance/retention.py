@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import Ack, DeclareQueue, MoveToDead, PruneRetained
 from tests.conformance.scenario import ENDED, EVERYTHING, Scenario, Section

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 import msgspec
 import pytest
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import AttemptRecord
 from embedq.policy import QueuePolicy
 from embedq.storage import tail

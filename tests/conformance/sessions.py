@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage import ops
 from embedq.storage.ops import (
     SESSION_TTL_MS,

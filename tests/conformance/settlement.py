@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage.ops import Ack, Cancel, DeclareGroup
 from tests.conformance.scenario import ENDED, Scenario, Section
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage import tail
 from embedq.storage.ops import Ack, Cancel, SetExpiry
 from embedq.storage.rows import LastDelivery

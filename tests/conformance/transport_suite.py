@@ -477,7 +477,7 @@ class DeploymentSuite(TransportSuite):
     def test_put_during_an_outage_is_refused_or_stored_once(
         self, postgres, postgres_url, dialect, monkeypatch
     ):
-        monkeypatch.setattr("embedq.app.client._POSTGRES_HOST_TIMEOUT_S", 0.2)
+        monkeypatch.setattr("embedq.node.client._POSTGRES_HOST_TIMEOUT_S", 0.2)
         with Broker(postgres_url) as broker:
             queue = broker.queue(dialect.queue, bytes)
             listener = broker.listen(dialect.url, **dialect.options)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq.app.settings import DEFAULT_GRACE_S, PREFIX
 from embedq.clock import parse_duration
+from embedq.node.settings import DEFAULT_GRACE_S, PREFIX
 from embedq.workers.manager import _CLOSE_TIMEOUT_S
 from embedq.workers.shutdown import CANCEL_GRACE_S, STORE_TIMEOUT_S
 from tests.app.harness import wait_until

@@ -11,11 +11,11 @@ import pytest
 from click.testing import CliRunner
 
 from embedq import Broker, errors
-from embedq.catalogue import CATALOGUE
 from embedq.cli.program import program
 from embedq.limits import LIMITS, MIB
 from embedq.storage.disk.files import prepare
 from embedq.storage.disk.space import DiskSpace, minimum_bytes
+from embedq.telemetry.catalogue import CATALOGUE
 from tests.cli.harness import mode_of
 from tests.docs.markdown import ROOT, blocks
 from tests.platforms import needs

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from docs_diagram import GROUPS, arrows_of, state_diagram
-from embedq.lifecycle import TRANSITIONS, State
+from embedq.envelope.lifecycle import TRANSITIONS, State
 from tests.docs.markdown import ROOT, anchors, blocks, pages
 from tests.web.browser import new_page
 

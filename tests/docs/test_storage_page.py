@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from embedq import ErrorInfo, QueuePolicy
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.staging import PlainBodies, encode_messages
+from embedq.broker.puts.staging import PlainBodies, encode_messages
 from embedq.broker.state import Waiter
 from embedq.clock import VirtualClock
 from embedq.message import draft

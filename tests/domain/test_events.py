@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from embedq import InvalidOption
-from embedq.catalogue import CATALOGUE, COUNTED, FIELDS
 from embedq.clock import VirtualClock
-from embedq.events import BACKLOG, Events, Notice
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.catalogue import CATALOGUE, COUNTED, FIELDS
+from embedq.telemetry.events import BACKLOG, Events, Notice
+from embedq.telemetry.log_entries import LogEntry
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq import lifecycle, limits
+from embedq import limits
+from embedq.envelope import lifecycle
 
 ROOT = Path(__file__).resolve().parents[2]
 

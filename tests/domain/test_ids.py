@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import given, strategies as st
 
+from embedq.envelope.ids import SEQ_MAX, MessageIds, new_store_key
 from embedq.errors import InvalidOption, LimitExceeded, UnknownMessage
-from embedq.ids import SEQ_MAX, MessageIds, new_store_key
 
 IDS = MessageIds(b"0123456789abcdef")
 seqs = st.integers(0, SEQ_MAX)

@@ -3,8 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from embedq.errors import UsageError
-from embedq.lifecycle import (
+from embedq.envelope.lifecycle import (
     FINAL,
     TRANSITIONS,
     Event,
@@ -13,6 +12,7 @@ from embedq.lifecycle import (
     State,
     transition,
 )
+from embedq.errors import UsageError
 
 STATES = [None, *State]
 CLOSED = {State.ACKED, State.DEAD, State.EXPIRED}

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 from hypothesis import example, given, strategies as st
 
+from embedq.envelope.ids import MessageIds
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidName, InvalidOption, InvalidPayload, LimitExceeded
-from embedq.ids import MessageIds
-from embedq.lifecycle import Outcome
 from embedq.limits import LIMITS
 from embedq.message import (
     AttemptRecord,

@@ -12,24 +12,24 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 import embedq
-from embedq.broker import call_records, idempotence
-from embedq.broker.acks import DropLeasesTask, ReleaseUnstartedTask
-from embedq.broker.claim import ClaimTask, ReleaseAbandonedTask
+from embedq.broker.claims.claim import ClaimTask, ReleaseAbandonedTask
+from embedq.broker.claims.leases import RecoveredLeases
+from embedq.broker.claims.prefetched import MemoryProgress
+from embedq.broker.claims.successors import KeyHead
 from embedq.broker.core import BarrierTask, ExclusiveOpsTask, StoreOnlyTask
 from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Nack, Released
-from embedq.broker.encoding import row_from_draft
 from embedq.broker.engine import Engine
-from embedq.broker.imported import Family, ImportedJob, ImportedLetter
-from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
-from embedq.broker.leases import RecoveredLeases
-from embedq.broker.prefetched import MemoryProgress
-from embedq.broker.put import RowsPut
-from embedq.broker.settle import Settlement
-from embedq.broker.staging import PlainBodies, encode_messages
-from embedq.broker.successors import KeyHead
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.put import RowsPut
+from embedq.broker.puts.staging import PlainBodies, encode_messages
+from embedq.broker.recovery import call_records, idempotence
+from embedq.broker.recovery.lease_recovery import PresentedLease, ReissueTask, left_open
+from embedq.broker.settlement.acks import DropLeasesTask, ReleaseUnstartedTask
+from embedq.broker.settlement.imported import Family, ImportedJob, ImportedLetter
+from embedq.broker.settlement.settle import Settlement
+from embedq.envelope.lifecycle import Reason
 from embedq.ipc.host import progress_recovery, requests
 from embedq.ipc.progress.table import Progress
-from embedq.lifecycle import Reason
 from embedq.message import Draft, ErrorInfo
 from embedq.storage import ops
 from embedq.storage.ops.prefetch import SetStarted, Withhold

@@ -103,7 +103,7 @@ def test_operation_that_scans_a_table_is_detected(monkeypatch):
 
 
 def test_purge_in_one_commit_is_detected(storage, monkeypatch):
-    monkeypatch.setattr("embedq.broker.purge.PURGE_BATCH", LARGE)
+    monkeypatch.setattr("embedq.broker.maintenance.purge.PURGE_BATCH", LARGE)
     monkeypatch.setattr("embedq.broker.batching.SCAN_ROWS", LARGE)
     small, large = (run_workload(storage, bulk.purge, size) for size in (SMALL, LARGE))
     assert "PurgeTask" in growing_kinds(small, large)

@@ -9,7 +9,7 @@ import pytest
 from embedq.errors import StoreBusy
 from embedq.ipc.progress.table import ProgressTable
 from embedq.storage.ops import OpenSession
-from embedq.workers import prefetch
+from embedq.workers.claiming import prefetch
 from tests.polling import wait_until
 from tests.workers.conftest import consumer_env
 

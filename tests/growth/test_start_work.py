@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from embedq import Broker
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.ipc.host.calls import CallHandler
 from embedq.storage import ops
 from embedq.storage.postgres.connection import PostgresConnection

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from embedq.workers import thread_pool
+from embedq.workers.pools import thread_pool
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.workers.conftest import consumer_env

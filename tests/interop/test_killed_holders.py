@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from tests.interop.host import hosting
 from tests.interop.phpmq_client import PhpmqClient
 from tests.interop.sspq_client import Whole

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from embedq.broker.staging import PlainBodies, encode_messages
+from embedq.broker.puts.staging import PlainBodies, encode_messages
 from embedq.ipc import protocol
 from embedq.ipc.rpc import method_specs
 from embedq.message import Draft

@@ -11,10 +11,10 @@ from embedq import QueuePolicy
 from embedq.broker.dispositions import ACK
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState
+from embedq.envelope.lifecycle import Outcome
 from embedq.ipc import protocol
 from embedq.ipc.progress.table import Progress, ProgressTable, encode_word
 from embedq.ipc.runtime_dir import previous_sessions
-from embedq.lifecycle import Outcome
 from embedq.message import Draft
 from tests.ipc.hosts import Client, Hosts, presented, put
 from tests.ipc.peer import done

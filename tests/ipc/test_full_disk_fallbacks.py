@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from embedq import Broker, StoreFull
+from embedq.broker.claims.recalls import SUSPENDED, Recalls
 from embedq.broker.dispositions import ACK
 from embedq.broker.host import open_engine
-from embedq.broker.recalls import SUSPENDED, Recalls
 from embedq.broker.state import GroupUse
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.host.recovery import _claimant_tokens, record_claimant

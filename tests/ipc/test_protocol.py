@@ -11,6 +11,7 @@ from hypothesis import given, strategies as st
 
 from embedq.broker.dispositions import ACK, RELEASED, RELEASED_TO_TAIL, Disposition, Nack, Rejected
 from embedq.broker.state import Lease
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import EmbedqError, HostGone, LimitExceeded, NoHost, StoreInUse
 from embedq.ipc import protocol
 from embedq.ipc.client.handles import RemoteGroup, RemoteLease
@@ -26,7 +27,6 @@ from embedq.ipc.protocol import (
     error_to_wire,
 )
 from embedq.ipc.same_release import UNNAMED
-from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
 from embedq.storage.rows import Row, Stored

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from embedq import Broker
-from embedq.broker.purge import PURGE_BATCH
+from embedq.broker.maintenance.purge import PURGE_BATCH
 from embedq.ipc.runtime_dir import find_host
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, line_of
@@ -18,7 +18,7 @@ COUNT = 3 * PURGE_BATCH
 # Its purge stops after the first batch.
 HOST = """
 import sys, threading, embedq
-from embedq.broker import purge
+from embedq.broker.maintenance import purge
 
 def next_batch(engine, queue, after, upto, read=purge._next_batch):
     if after:

@@ -4,18 +4,19 @@ from contextlib import closing
 
 import pytest
 
-from embedq.broker import idempotence, purge
+from embedq.broker.claims.successors import KeyHead
 from embedq.broker.dispositions import Nack
-from embedq.broker.idempotence import RequestLog
-from embedq.broker.imported import Family, ImportedJob, ImportedLetter
 from embedq.broker.jobs import run_now
 from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.broker.limits.options import DeliveryLimit
-from embedq.broker.successors import KeyHead
+from embedq.broker.maintenance import purge
+from embedq.broker.recovery import idempotence
+from embedq.broker.recovery.idempotence import RequestLog
+from embedq.broker.settlement.imported import Family, ImportedJob, ImportedLetter
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import StoreBusy
 from embedq.ipc import protocol
 from embedq.ipc.rpc import RECORDED_METHODS, method_specs
-from embedq.lifecycle import Reason
 from embedq.message import Draft, ErrorInfo
 from embedq.storage.ops import decode_put_results
 from embedq.storage.read.batches import BATCH_JOB, BatchArguments, BatchBody

@@ -97,8 +97,8 @@ def tick():
 
 def plant_faults():
     """Break each guarantee in the host, to show that the test detects it."""
-    from embedq.broker import debounce
     from embedq.broker.admin import Admin
+    from embedq.broker.puts import debounce
     from embedq.storage.ops import SaveResults, SaveSchedule, SaveStep, Transaction, messages
 
     save_results, save_schedule = SaveResults.execute, SaveSchedule.execute

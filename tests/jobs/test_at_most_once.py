@@ -13,11 +13,11 @@ import pytest
 
 import embedq
 from embedq import Broker, InvalidOption, Retry, RetryPolicy, StaleLease
-from embedq.broker.acks import ReleaseTask
 from embedq.broker.dispositions import NOT_REPEATED
 from embedq.broker.jobs.suspension import Opening, WaitRequest
-from embedq.jobs import at_most_once
-from embedq.lifecycle import Outcome
+from embedq.broker.settlement.acks import ReleaseTask
+from embedq.envelope.lifecycle import Outcome
+from embedq.jobs.running import at_most_once
 from embedq.storage.read import journal
 from embedq.testing import Crash, Sandbox
 from tests import processes

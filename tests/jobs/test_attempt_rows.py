@@ -5,7 +5,7 @@ import pytest
 import embedq
 from embedq import Broker, JobFailed, Limits, Reject, RetryPolicy, current_job
 from embedq.broker.host import open_engine
-from embedq.broker.retries import CrashTask
+from embedq.broker.settlement.retries import CrashTask
 from embedq.message import ErrorInfo
 from embedq.storage.read import scan
 from embedq.testing import Sandbox

@@ -12,7 +12,7 @@ import pytest
 
 import embedq
 from embedq import Broker, InvalidOption, JobFailed, RetryPolicy, current_job
-from embedq.ids import OUTBOX_ID_HEADER
+from embedq.envelope.ids import OUTBOX_ID_HEADER
 from embedq.testing import Sandbox
 from tests import processes
 from tests.polling import wait_until

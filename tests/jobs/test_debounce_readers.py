@@ -4,7 +4,7 @@ import pytest
 
 import embedq
 from embedq import Broker, RetryPolicy
-from embedq.broker.maintenance import SaveCounts
+from embedq.broker.maintenance.maintenance import SaveCounts
 from embedq.storage.read import scan
 from embedq.testing import Sandbox
 

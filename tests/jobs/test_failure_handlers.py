@@ -12,7 +12,7 @@ import embedq
 from embedq import Broker, InvalidOption, JobStatus, Reject, RetryPolicy, StoreFull
 from embedq.storage.ops import PutRows
 from embedq.storage.read import queries
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 from embedq.testing import Crash, Sandbox
 from tests.cli.conftest import Command
 from tests.polling import wait_until

@@ -12,7 +12,7 @@ from embedq.broker.limits import scope
 from embedq.errors import InvalidOption
 from embedq.storage.read import limits as limit_queries
 from embedq.testing import Crash, Sandbox
-from embedq.workers import registry
+from embedq.workers.consumer import registry
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 

@@ -13,8 +13,9 @@ import pytest
 
 import embedq
 from embedq import Broker, JobCancelled, JobFailed, RetryPolicy, current_job
-from embedq.workers import thread_pool, timeout_monitor
-from embedq.workers.cancellation_watch import CancellationWatch
+from embedq.workers.calling import timeout_monitor
+from embedq.workers.calling.cancellation_watch import CancellationWatch
+from embedq.workers.pools import thread_pool
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S

@@ -14,7 +14,7 @@ from embedq import Broker, RetryPolicy, StaleLease, astep, current_job, step
 from embedq.broker.jobs.suspension import WaitRequest
 from embedq.jobs.context import JobContext
 from embedq.jobs.workflows.run_end import end_delivery
-from embedq.workers.invocation import Invocation
+from embedq.workers.calling.invocation import Invocation
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S

@@ -9,21 +9,21 @@ import pytest
 from msgspec.structs import replace
 
 from embedq import Broker, Limits, RetryPolicy
-from embedq.app.host import Host
-from embedq.broker import debounce
-from embedq.broker.claim import ClaimTask, deliverable_leases
+from embedq.broker.claims.claim import ClaimTask, deliverable_leases
+from embedq.broker.claims.ready import ReadyIndex
 from embedq.broker.core import CompositeTask
 from embedq.broker.dispositions import ACK, RELEASED, UNSTARTED, Nack, Rejected
-from embedq.broker.encoding import row_from_draft
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import apply_limits
-from embedq.broker.put import RowsPut
-from embedq.broker.ready import ReadyIndex
-from embedq.broker.retries import CrashTask, NackTask
+from embedq.broker.puts import debounce
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.put import RowsPut
+from embedq.broker.settlement.retries import CrashTask, NackTask
 from embedq.broker.state import GroupState
 from embedq.clock import VirtualClock
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import ErrorInfo
+from embedq.node.host import Host
 from embedq.storage.ops import debounce as debounce_ops
 from embedq.storage.ops.base import Transaction
 from embedq.storage.read.jobs import current_seq, failed_group
@@ -336,7 +336,7 @@ def explore(location, variant, seed, steps=120):
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_engine_agrees_with_the_model(location, variant, seed, monkeypatch):
-    monkeypatch.setattr("embedq.app.roles._connect_to_postgres", Host)  # for direct engine calls
+    monkeypatch.setattr("embedq.node.roles._connect_to_postgres", Host)  # for direct engine calls
     explore(location, variant, seed)
 
 

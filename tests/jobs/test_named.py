@@ -17,8 +17,8 @@ from opentelemetry.trace import SpanKind
 
 import embedq
 from embedq import Broker, InvalidOption, InvalidPayload, QueueNotFound, RetryPolicy
+from embedq.jobs.declaring.job import EnqueueOptions
 from embedq.jobs.encoding.codec import parse_call
-from embedq.jobs.job import EnqueueOptions
 from embedq.testing import Sandbox
 from tests.app.postgres_cluster import client_location
 from tests.processes import TIMEOUT_S

@@ -12,7 +12,7 @@ import pytest
 
 import embedq
 from embedq import Broker, InvalidPayload, JobFailed, JobStatus, RetryPolicy
-from embedq.jobs import dispatch
+from embedq.jobs.running import dispatch
 from tests.jobs.deploy import declare_in_worker
 from tests.processes import TIMEOUT_S
 from tests.web.api_harness import Api

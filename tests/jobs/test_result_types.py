@@ -15,7 +15,7 @@ import pytest
 import embedq
 import embedq.web
 from embedq import Broker, InvalidPayload, JobFailed, JobStatus, RetryPolicy
-from embedq.broker.redactor import Redactor
+from embedq.broker.redaction.redactor import Redactor
 from embedq.jobs.encoding.results import decode_result, encode_result, is_mismatch
 from embedq.jobs.encoding.step_codecs import step_codec
 from embedq.jobs.encoding.values import UNTYPED, result_codec

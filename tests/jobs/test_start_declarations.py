@@ -114,7 +114,7 @@ def test_queue_is_marked_although_the_mark_cannot_be_read(worker, monkeypatch):
     def refuse(*_, **__):
         raise StoreBusy("injected")
 
-    monkeypatch.setattr("embedq.broker.registry.is_job_queue", refuse)
+    monkeypatch.setattr("embedq.broker.queues.registry.is_job_queue", refuse)
     worker.start()
     assert_declared(worker, a=1, b=2)
 

@@ -21,7 +21,7 @@ from embedq import (
     step,
 )
 from embedq.testing import Sandbox
-from embedq.workers.running_job import RUNNING_JOBS
+from embedq.workers.reporting.running_job import RUNNING_JOBS
 from tests.processes import TIMEOUT_S
 
 

@@ -23,10 +23,10 @@ from embedq import (
 )
 from embedq.broker.admin import Admin
 from embedq.broker.dispositions import RELEASED
-from embedq.broker.store_waits import StoreWaits
+from embedq.broker.waiting.store_waits import StoreWaits
 from embedq.errors import HostGone, NoHost, StaleLease, StoreBusy, StoreFull
 from embedq.ipc.client.engine import RemoteEngine
-from embedq.jobs import attempt
+from embedq.jobs.running import attempt
 from embedq.testing import Sandbox
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until

@@ -25,7 +25,9 @@ from embedq import (
 )
 from embedq.app.database_copy import copy_database
 from embedq.cli.commands.doctor_workers import check_workers
-from embedq.workers import shutdown, task_pool, thread_pool, timed_out_calls
+from embedq.workers import shutdown
+from embedq.workers.calling import timed_out_calls
+from embedq.workers.pools import task_pool, thread_pool
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, kill, lines_until, run
 
@@ -88,8 +90,8 @@ class Application:
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    monkeypatch.setattr("embedq.workers.timeout_monitor._TICK_S", (0.02, 0.02))
-    monkeypatch.setattr("embedq.app.process_reporter.REPORT_INTERVAL_S", 0.05)
+    monkeypatch.setattr("embedq.workers.calling.timeout_monitor._TICK_S", (0.02, 0.02))
+    monkeypatch.setattr("embedq.app.running.process_reporter.REPORT_INTERVAL_S", 0.05)
     monkeypatch.setattr(timed_out_calls, "_REPORT_INTERVAL_S", 0.05)
     for module in (thread_pool, task_pool):
         monkeypatch.setattr(module, "CANCEL_GRACE_S", 0.02)

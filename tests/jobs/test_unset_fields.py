@@ -32,7 +32,7 @@ from embedq.jobs.encoding.results import RESULT_BYTES_MAX, encode_result
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.workflows.call_digest import digest_calls
 from embedq.payload import JSON, decode, encode
-from embedq.support.roundtrip import children
+from embedq.serialization.roundtrip import children
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -160,7 +160,7 @@ def test_only_whitespace_is_added_and_every_model_keeps_its_fields(annotation, d
         assert fields_set(received) == fields_set(value)
     with pytest.MonkeyPatch.context() as unmarked:
         unmarked.setattr("embedq.payload.mark_unset", lambda _, data: data)
-        unmarked.setattr("embedq.support.pydantic_dump.mark_unset", lambda _, data: data)
+        unmarked.setattr("embedq.serialization.pydantic_dump.mark_unset", lambda _, data: data)
         assert body_text(body) == body_text(encode(value)[1])
         assert json.loads(body) == json.loads(encode(value)[1])
         assert digest_calls([call]) == digest_calls([codec.encode([value], {})])

@@ -11,7 +11,7 @@ import pytest
 
 import embedq
 from embedq import Broker
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.jobs import waiting
 from embedq.errors import InvalidOption, JobNotFound
 from embedq.jobs import handle as handles

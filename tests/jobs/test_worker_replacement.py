@@ -14,8 +14,8 @@ import pytest
 import embedq
 from embedq import Batch, Broker, Delivery, Reject, Retry, RetryPolicy, StaleLease, current_job
 from embedq.platform.processes import has_exited
-from embedq.workers import process_pool, worker_handle
-from embedq.workers.cancellation_watch import CancellationWatch
+from embedq.workers.calling.cancellation_watch import CancellationWatch
+from embedq.workers.pools import process_pool, worker_handle
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S

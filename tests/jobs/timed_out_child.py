@@ -5,7 +5,7 @@ import sys
 import threading
 
 from embedq import Broker, RetryPolicy
-from embedq.workers import thread_pool
+from embedq.workers.pools import thread_pool
 
 
 def work() -> None:

@@ -6,7 +6,7 @@ import sys
 import threading
 
 from embedq import Broker, RetryPolicy
-from embedq.workers import thread_pool
+from embedq.workers.pools import thread_pool
 
 location, role = sys.argv[1:]
 thread_pool.CANCEL_GRACE_S = 0.02

@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 
 from embedq import Broker, RetryPolicy
-from embedq.workers import thread_pool
+from embedq.workers.pools import thread_pool
 
 path, ending = sys.argv[1:]
 thread_pool.CANCEL_GRACE_S = 0.02

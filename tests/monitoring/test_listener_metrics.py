@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from embedq import Broker
-from embedq.app import process_reporter
+from embedq.app.running import process_reporter
 from embedq.broker.monitoring.processes import (
     REPORT_TTL_S,
     ListenerInfo,
@@ -28,7 +28,7 @@ from tests.processes import TIMEOUT_S, kill, line_of
 
 SERVER = """
 import sys, embedq
-from embedq.app import process_reporter
+from embedq.app.running import process_reporter
 
 process_reporter.REPORT_INTERVAL_S = 0.02
 with embedq.Broker(sys.argv[1], role=sys.argv[2]) as broker:

@@ -19,7 +19,7 @@ LABELS = {"queue": "q", "group": "default"}
 CLIENT = """
 import os, signal, sys
 from embedq import Broker, Delivery
-from embedq.workers import metrics_reporter
+from embedq.workers.reporting import metrics_reporter
 
 metrics_reporter.REPORT_INTERVAL_S = 0.05
 broker = Broker("q.db", role="client")

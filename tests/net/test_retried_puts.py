@@ -212,7 +212,7 @@ def test_waiting_puts_keep_few_descriptors_open(broker, dialect, monkeypatch):
 
 
 def test_put_committed_just_before_an_outage_is_not_repeated(postgres, postgres_url, monkeypatch):
-    monkeypatch.setattr("embedq.app.client._POSTGRES_HOST_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("embedq.node.client._POSTGRES_HOST_TIMEOUT_S", 0.2)
     respond, committed = RequestHandler.respond, threading.Event()
 
     def lose_first_receipt(handler, session, response, *size):

@@ -17,8 +17,8 @@ import traceback
 from contextlib import closing, suppress
 
 from embedq import Broker
-from embedq.app.outbox import relay
-from embedq.app.outbox.table import Table
+from embedq.outbox import relay
+from embedq.outbox.table import Table
 from embedq.storage.ops.outbox import SaveOutboxKeys
 from tests.outbox.databases import Database
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from embedq import Broker, InvalidOption, InvalidPayload, OutboxError
-from embedq.app.outbox import lookups
+from embedq.outbox import lookups
 from tests.outbox.databases import Database
 from tests.outbox.marks import only_postgresql
 from tests.outbox.relays import relay
@@ -368,7 +368,7 @@ def test_text_in_any_representation(request, database, text, tmp_path):
     assert [each.queue for each in outbox.status().queues] == ["café", "job"]
     assert handle.status().queue == "job"
     with pytest.MonkeyPatch.context() as patch:  # a key is not released while its row exists
-        patch.setattr("embedq.app.outbox.table.Table.delete", lambda *_: None)
+        patch.setattr("embedq.outbox.table.Table.delete", lambda *_: None)
         outbox.transfer(lambda transfer: transfer.move_batches())
     outbox.transfer(lambda transfer: transfer.release_keys(0))
     relay(broker)

@@ -205,7 +205,7 @@ with transaction.atomic():
     events.put("x")
     transaction.set_rollback(True)
 assert events.stats().length == 1
-assert "embedq.app.outbox" not in sys.modules
+assert "embedq.outbox" not in sys.modules
 """
     python("-c", code)
 

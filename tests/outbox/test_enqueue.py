@@ -328,7 +328,7 @@ drivers = ("sqlalchemy", "psycopg", "django")
 assert not [name for name in sys.modules if "outbox" in name]
 broker = embedq.Broker(":memory:")
 broker.queue("q").put(b"x")
-assert not loaded("embedq.app.outbox", "embedq.broker.outbox", *drivers)
+assert not loaded("embedq.outbox", "embedq.broker.puts.outbox", *drivers)
 broker.outbox(print)
 assert not loaded(*drivers)
 """

@@ -20,8 +20,8 @@ from embedq import (
     QueueFull,
     RetryPolicy,
 )
-from embedq.app.outbox.registry import Outboxes
-from embedq.app.outbox.table import Table
+from embedq.outbox.registry import Outboxes
+from embedq.outbox.table import Table
 from embedq.testing import Sandbox
 from tests.cli.conftest import Command
 from tests.outbox.marks import only_sqlite
@@ -45,7 +45,7 @@ def test_debounced_calls_keep_the_newest_arguments_and_their_context(
         return enqueue(database, job, n, unique_key="doc", debounce=delay)
 
     with monkeypatch.context() as patch:
-        patch.setattr("embedq.app.outbox.rows._FORMAT", row_format)
+        patch.setattr("embedq.outbox.rows._FORMAT", row_format)
         handles = [copy_context().run(debounced, n, "1h") for n in range(3)]
     stored = database.execute("SELECT message FROM embedq_outbox")
     assert {bytes(message)[:1] for (message,) in stored} == {row_format}

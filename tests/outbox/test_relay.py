@@ -13,8 +13,8 @@ import pytest
 import sqlalchemy
 
 from embedq import Broker, Limits, OutboxError, OutboxNotAttached, UsageError, WrongVersion
-from embedq.app.outbox.table import Table
 from embedq.broker.admin import Admin
+from embedq.outbox.table import Table
 from embedq.testing import Sandbox, temporary_databases
 from tests.outbox.databases import Database
 from tests.outbox.marks import only_postgresql, only_sqlite
@@ -209,7 +209,7 @@ def test_unreadable_row_is_tried_again_at_the_next_start(brokers, database):
 
 @pytest.mark.parametrize("max_length", [None, 25])
 def test_backlog_of_many_batches_keeps_its_order(brokers, database, monkeypatch, max_length):
-    monkeypatch.setattr("embedq.app.outbox.transfer.BATCH_ROWS", 10)
+    monkeypatch.setattr("embedq.outbox.transfer.BATCH_ROWS", 10)
     broker = brokers()
     queue, expected = broker.queue("q", max_length=max_length), [b"%d" % n for n in range(125)]
     commit(database, queue, *expected[:50])
@@ -434,7 +434,7 @@ def test_replaced_queue_file_is_reported_with_the_pending_rows(brokers, database
 
 
 def test_insert_in_the_same_process_wakes_the_relay(database, brokers, monkeypatch):
-    monkeypatch.setattr("embedq.app.outbox.relay._POLL_S", 3600)
+    monkeypatch.setattr("embedq.outbox.relay._POLL_S", 3600)
     broker = brokers()
     queue = broker.queue("events")
     with broker:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from embedq import JobNotFound
-from embedq.app.outbox import lookups
+from embedq.outbox import lookups
 from embedq.workers.services import ServiceThread
 from tests.outbox.marks import only_sqlite
 from tests.outbox.relays import relay
@@ -124,7 +124,7 @@ def test_zero_timeout_still_asks_the_database(brokers, database):
 
 @only_sqlite
 def test_blocked_relays_share_one_stop_timeout(brokers, database, monkeypatch):
-    monkeypatch.setattr("embedq.app.outbox.relay._STOP_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("embedq.outbox.relay._STOP_TIMEOUT_S", 0.05)
     broker, stop, timeouts = brokers(), ServiceThread.stop, []
 
     def record(thread, timeout=None):
@@ -145,7 +145,7 @@ def test_process_exits_while_the_server_is_silent(tmp_path):
     code = """
 import asyncio, sys, psycopg, pytest, embedq
 from sqlalchemy.ext.asyncio import create_async_engine
-from embedq.app.outbox import lookups, relay
+from embedq.outbox import lookups, relay
 lookups.MIN_WAIT_S = relay._STOP_TIMEOUT_S = 0.3
 address = f"://test@127.0.0.1:{sys.argv[1]}/test"
 for database in (

@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from embedq import Broker
-from embedq.app.host import Host
 from embedq.errors import HostGone, QueueFull, StoreBusy, UsageError
+from embedq.node.host import Host
 from embedq.storage import ops
 from embedq.storage.postgres.connection import PostgresConnection
 from embedq.storage.postgres.store import PostgresStore

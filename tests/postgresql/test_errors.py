@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 
 from embedq import Broker
-from embedq.app import roles
 from embedq.errors import (
     InvalidOption,
     KeyRefused,
@@ -21,6 +20,7 @@ from embedq.errors import (
 from embedq.ipc import published_host
 from embedq.ipc.cipher import require_aes_siv
 from embedq.ipc.keys import pair_of
+from embedq.node import roles
 from embedq.support.database_url import parse_url
 from tests.app.postgres_cluster import execute, on_another_machine
 from tests.ipc.tcp import free_port

@@ -42,7 +42,7 @@ remote_routes = pytest.mark.parametrize("route", ["tcp", "database"], indirect=T
 
 @pytest.fixture(autouse=True)
 def take_over_at_once(monkeypatch):
-    monkeypatch.setattr("embedq.app.host_preference.PRODUCER_DELAY_S", 0.0)
+    monkeypatch.setattr("embedq.node.host_preference.PRODUCER_DELAY_S", 0.0)
 
 
 @pytest.fixture
@@ -325,7 +325,7 @@ def test_sidecar_is_replaced_and_exits_with_its_last_client(
         queue.put(1)
         assert first != os.getpid()
         titles = str(command_lines(os.getpid()))
-        assert "embedq.app.sidecar" in titles
+        assert "embedq.node.sidecar" in titles
         assert SECRET not in titles + Path(f"/proc/{first}/environ").read_text()
         end_host(url)
         assert find_host(url).pid not in {first, os.getpid()}

@@ -12,11 +12,11 @@ from queue import SimpleQueue
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.app import client, failover
 from embedq.errors import NoHost, StoreBusy
 from embedq.ipc import published_host
 from embedq.ipc.client import connection
 from embedq.ipc.host import session_manager
+from embedq.node import client, failover
 from embedq.storage.postgres import driver
 from embedq.storage.postgres.store import PostgresStore
 from embedq.support.database_url import parse_url
@@ -96,7 +96,7 @@ def test_stop_does_not_wait_for_the_server(server, monkeypatch):
 APPLICATION = """
 import sys
 from embedq import Broker
-from embedq.app import client
+from embedq.node import client
 from embedq.ipc.client import connection
 
 client._POSTGRES_HOST_TIMEOUT_S = None

@@ -7,9 +7,9 @@ import pytest
 from embedq import Broker
 from embedq.access.status_reader import open_reader
 from embedq.broker.host import open_engine
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidOption
 from embedq.ipc.runtime_dir import find_host
-from embedq.lifecycle import Outcome
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 

@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import pytest
 
 from embedq import Broker, RetryPolicy, step
-from embedq.app import host_preference
 from embedq.cli.exits import Exit
 from embedq.errors import KeyRefused, StoreBusy, UnsupportedOption
 from embedq.ipc import published_host
@@ -18,6 +17,7 @@ from embedq.ipc.client import connection
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.host import router
 from embedq.ipc.runtime_dir import find_host
+from embedq.node import host_preference
 from embedq.storage.postgres import connection_errors, driver, store
 from embedq.storage.postgres.client_secret import rotate_secret
 from embedq.support.database_url import parse_url

@@ -9,14 +9,14 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from embedq.broker.claim import ClaimRequest, deliverable_leases
+from embedq.broker.claims.claim import ClaimRequest, deliverable_leases
+from embedq.broker.claims.refill import recover_leases, refill_index
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.dispositions import ACK, UNSTARTED
 from embedq.broker.host import open_engine
-from embedq.broker.lease_recovery import expect_sessions
 from embedq.broker.limits.options import COST_HEADER, JOB_HEADER, KEY_HEADER, parse_limits
 from embedq.broker.limits.quota_status import QuotaQuery
-from embedq.broker.refill import recover_leases, refill_index
+from embedq.broker.recovery.lease_recovery import expect_sessions
 from embedq.broker.state import Waiter
 from embedq.clock import VirtualClock
 from embedq.errors import StorageError

@@ -2,13 +2,13 @@
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.claims.claim import ClaimTask, abandon_wait
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.jobs.suspension import report_waiting
-from embedq.broker.lease_recovery import expect_sessions
 from embedq.broker.limits.options import COST_HEADER, JOB_HEADER, KEY_HEADER, parse_limits
 from embedq.broker.limits.quota_status import QuotaQuery
-from embedq.broker.refill import rebuild_index
+from embedq.broker.recovery.lease_recovery import expect_sessions
 from embedq.broker.state import WaitingRun
 from embedq.errors import StorageError
 from embedq.message import draft

@@ -2,7 +2,8 @@
 
 import pytest
 
-from embedq.broker import gaps, state
+from embedq.broker import state
+from embedq.broker.maintenance import gaps
 from tests.reliability.harness import launcher
 
 

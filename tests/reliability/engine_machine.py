@@ -14,17 +14,17 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from embedq import lifecycle
-from embedq.broker import scan_starts
-from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.claims import scan_starts
+from embedq.broker.claims.claim import ClaimTask, abandon_wait
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import ACK, RELEASED_TO_TAIL, Disposition, Nack
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.broker.state import GroupState, Lease, Waiter
 from embedq.clock import VirtualClock
+from embedq.envelope import lifecycle
+from embedq.envelope.lifecycle import Event, State
 from embedq.errors import StaleLease
-from embedq.lifecycle import Event, State
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy

@@ -22,7 +22,7 @@ from itertools import pairwise, product
 from types import CodeType, FrameType
 from typing import Any
 
-from embedq.support.log_records import LOGGERS
+from embedq.telemetry.log_records import LOGGERS
 from tests.platforms import WINDOWS
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 
 from embedq import Broker
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.refill import rebuild_index
 from embedq.storage.rows import REDRIVEN_FROM
 from embedq.storage.sqlite import SqliteStore
 

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from embedq.broker import claim
+from embedq.broker.claims import claim
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import EmbedqError
-from embedq.lifecycle import Reason
 from embedq.message import draft
 from embedq.storage.salvage import salvage
 

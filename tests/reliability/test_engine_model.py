@@ -9,16 +9,17 @@ import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from embedq import lifecycle
-from embedq.broker import engine as engine_module, put as put_module
-from embedq.broker.acks import SettleTask
-from embedq.broker.claim import abandon_wait
-from embedq.broker.encoding import row_from_draft
-from embedq.broker.put import Handoff, RowsPut
-from embedq.broker.ready import ReadyIndex, Timeline
-from embedq.broker.refill import advance_key
-from embedq.broker.registry import DeclareGroupTask
+from embedq.broker import engine as engine_module
+from embedq.broker.claims.claim import abandon_wait
+from embedq.broker.claims.ready import ReadyIndex, Timeline
+from embedq.broker.claims.refill import advance_key
+from embedq.broker.puts import put as put_module
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.put import Handoff, RowsPut
+from embedq.broker.queues.registry import DeclareGroupTask
+from embedq.broker.settlement.acks import SettleTask
 from embedq.broker.state import GroupState, Lease, Waiters
+from embedq.envelope import lifecycle
 from embedq.errors import EmbedqError
 from embedq.storage import tail
 from tests.reliability.engine_machine import (

@@ -13,10 +13,10 @@ import pytest
 
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.engine import Engine
-from embedq.broker.expiry import ExpireMessagesTask
 from embedq.broker.host import open_engine
-from embedq.broker.maintenance import SaveCounts
-from embedq.broker.retries import LeaseExpiryTask
+from embedq.broker.maintenance.expiry import ExpireMessagesTask
+from embedq.broker.maintenance.maintenance import SaveCounts
+from embedq.broker.settlement.retries import LeaseExpiryTask
 from embedq.clock import VirtualClock
 from embedq.errors import StaleLease
 from embedq.message import draft

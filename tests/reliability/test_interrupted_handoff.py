@@ -11,9 +11,9 @@ from functools import partial
 
 import pytest
 
-from embedq.broker.claim import ClaimTask, abandon_wait
+from embedq.broker.claims.claim import ClaimTask, abandon_wait
 from embedq.broker.host import open_engine
-from embedq.broker.put import Handoff
+from embedq.broker.puts.put import Handoff
 from embedq.broker.state import Waiter, Waiters
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError

@@ -12,8 +12,8 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.aio import LoopWaiter
-from embedq.broker.claim import ClaimTask
-from embedq.broker.refill import rebuild_index
+from embedq.broker.claims.claim import ClaimTask
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.state import Waiter
 from embedq.ipc import protocol
 from embedq.ipc.client.connection import Connection

@@ -16,10 +16,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.dispositions import ACK
 from embedq.broker.engine import Engine
 from embedq.broker.host import open_engine
-from embedq.broker.refill import rebuild_index
 from embedq.clock import VirtualClock
 from embedq.errors import EmbedqError, StaleLease, StoreBusy, StoreFailed
 from embedq.limits import LIMITS

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis.stateful import run_state_machine_as_test
 
-from embedq.broker import deletion
 from embedq.broker.jobs.tasks import FencedTask
+from embedq.broker.queues import deletion
 from embedq.storage import ops
 from embedq.storage.ops import dead_letters
 from embedq.storage.read import jobs as job_queries

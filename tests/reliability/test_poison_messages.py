@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from embedq import Broker
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import DeadLetter
 from tests.reliability.harness import launcher
 from tests.reliability.harness.crashing_host import CRASHES, MAX_ATTEMPTS, MAX_CRASHES

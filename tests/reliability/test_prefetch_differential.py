@@ -124,8 +124,8 @@ def test_prefetching_changes_only_the_speed(tmp_path, pool, kind, role, seed):
 #: The action that exposes each fault, and a method that the fault replaces with a no-op.
 FAULTS = {
     "kill": "embedq.ipc.progress.results.ResultFile.write",
-    "peek": "embedq.broker.prefetched.Prefetched.settle_finished",
-    "cancel": "embedq.broker.prefetched.Prefetched._recall",
+    "peek": "embedq.broker.claims.prefetched.Prefetched.settle_finished",
+    "cancel": "embedq.broker.claims.prefetched.Prefetched._recall",
 }
 
 

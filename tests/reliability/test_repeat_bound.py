@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from embedq import Broker
+from embedq.envelope.lifecycle import Outcome
 from embedq.ipc import routes
-from embedq.lifecycle import Outcome
 from tests import processes
 from tests.app.postgres_cluster import execute, on_another_machine
 from tests.ipc.tcp import free_port

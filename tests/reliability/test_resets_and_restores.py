@@ -44,7 +44,7 @@ def produce(rng, queues, jobs, longest_s):
 @pytest.mark.reliability
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_handler_step_or_handle_gets_a_foreign_value(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr("embedq.app.client._HOST_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("embedq.node.client._HOST_TIMEOUT_S", TIMEOUT_S)
     rng, path, faults = random.Random(seed), tmp_path / "app.db", tmp_path / "faults"
     faults.touch()
     producer = Broker(path, role="client")

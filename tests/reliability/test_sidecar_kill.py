@@ -29,7 +29,7 @@ FAULT = """
 import os, sqlite3, sys
 
 log = sys.orig_argv[-1] + "-wal"
-if "embedq.app.sidecar" in sys.orig_argv and os.path.exists(log):
+if "embedq.node.sidecar" in sys.orig_argv and os.path.exists(log):
     db = sqlite3.connect(sys.orig_argv[-1], isolation_level=None)
     orders = "SELECT id FROM queue WHERE name='orders'"
     db.execute(f"DELETE FROM msg WHERE seq=(SELECT min(seq) FROM msg WHERE queue=({orders}))")

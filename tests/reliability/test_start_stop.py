@@ -13,7 +13,7 @@ import pytest
 
 import embedq
 from embedq import EmbedqError, NotRunning, UsageError
-from embedq.app.lifecycle import Lifecycle
+from embedq.app.running.lifecycle import Lifecycle
 from embedq.workers.manager import ConsumerManager
 from tests.app.harness import IDLE_HOST, spawn
 from tests.polling import TIMEOUT_S, wait_until

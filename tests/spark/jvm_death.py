@@ -9,8 +9,8 @@ import sys
 import threading
 
 from embedq import Broker, Delivery
-from embedq.events import Notice
 from embedq.spark import session
+from embedq.telemetry.events import Notice
 
 
 def main(path: str, settings: dict[str, str]) -> None:

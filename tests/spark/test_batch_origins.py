@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from embedq import Broker, InvalidOption, MessagesGone, WrongVersion
-from embedq.broker.staging import stage_publish
+from embedq.broker.puts.staging import stage_publish
 from embedq.spark import run_query
 from tests.spark import direct
 from tests.spark.checkpoints import forget_batch, plan, suggested_start
@@ -128,7 +128,7 @@ def test_wrong_version_fails_a_commit_without_a_retry(broker, monkeypatch):
         calls.append(arguments)
         raise WrongVersion("the host runs another release")
 
-    monkeypatch.setattr("embedq.broker.staging.PublishTask.run", refuse)
+    monkeypatch.setattr("embedq.broker.puts.staging.PublishTask.run", refuse)
     with pytest.raises(WrongVersion):
         publish(broker, 0, "a")
     assert (len(calls), stored(broker)) == (1, [])

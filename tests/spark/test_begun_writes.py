@@ -35,11 +35,11 @@ def target(spark, tmp_path):
 @pytest.fixture
 def impatient(monkeypatch):
     """Abandon a cancelled call at the first opportunity, and count the pool's checks."""
-    from embedq.workers.thread_pool import ThreadPool
+    from embedq.workers.pools.thread_pool import ThreadPool
 
     checks, check = [], ThreadPool.check
     monkeypatch.setattr("embedq.spark.consumers.harness.SparkHarness.cancel_grace_s", 0.001)
-    monkeypatch.setattr("embedq.workers.thread_pool.CANCEL_GRACE_S", 0.001)
+    monkeypatch.setattr("embedq.workers.pools.thread_pool.CANCEL_GRACE_S", 0.001)
     monkeypatch.setattr(ThreadPool, "check", lambda *each: checks.append(check(*each)))
 
     def wait_for_checks():

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from embedq.envelope.ids import MessageIds
 from embedq.errors import InvalidOption, StoreCorrupt
-from embedq.ids import MessageIds
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.read.scan import ScanResult
 

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from embedq import Broker, Delivery, InvalidOption
-from embedq.workers.invocation import Invocation
+from embedq.workers.calling.invocation import Invocation
 
 pytestmark = pytest.mark.spark  # PySpark is imported
 
@@ -37,7 +37,7 @@ def test_async_handlers_and_process_pools_are_rejected(orders):
 @pytest.mark.parametrize("place", ["last", "middle", "only", "named", "default"])
 def test_session_is_passed_to_the_spark_parameter_in_any_position(place):
     from embedq.spark.consumers.harness import SparkHarness
-    from embedq.workers.signature import read_signature
+    from embedq.workers.consumer.signature import read_signature
 
     def last(body: int, delivery: Delivery[int], spark) -> object:
         return body, delivery, spark
@@ -124,8 +124,8 @@ def test_third_jvm_death_counts_as_a_failed_attempt(orders):
 
     from embedq.broker.dispositions import RELEASED, Nack
     from embedq.spark.consumers.harness import SparkHarness
-    from embedq.workers.options import make_spec
-    from embedq.workers.runner import Runner
+    from embedq.workers.calling.runner import Runner
+    from embedq.workers.consumer.options import make_spec
 
     errors: list[str] = []
     orders.broker.on("spark_lost", lambda notice: errors.append(str(notice.fields["error"])))

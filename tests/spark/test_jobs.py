@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from embedq import Broker, Delivery, Queue, RetryPolicy
-from embedq.catalogue import CATALOGUE
-from embedq.events import Notice
 from embedq.spark import cancel_job, register, running_jobs
+from embedq.telemetry.catalogue import CATALOGUE
+from embedq.telemetry.events import Notice
 from tests.workers.process_app import is_running
 
 if TYPE_CHECKING:

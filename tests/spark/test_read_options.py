@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from embedq import InvalidOption
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.spark.datasource.options import ROWS_PER_PARTITION, parse_read_options
 
 MINIMAL = {"path": "q.db", "subscribe": "orders"}

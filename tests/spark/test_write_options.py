@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from embedq.broker.staging import MessageSpec, MessageSpecs, PlainBodies
+from embedq.broker.puts.staging import MessageSpec, MessageSpecs, PlainBodies
 from embedq.errors import InvalidName, InvalidOption, InvalidPayload
 
 pytestmark = pytest.mark.spark

@@ -240,7 +240,7 @@ def test_rows_with_one_kind_and_no_options_are_encoded_as_plain_bodies():
     import msgspec
     import pyarrow as pa
 
-    from embedq.broker.staging import MessageSpec, MessageSpecs, PlainBodies
+    from embedq.broker.puts.staging import MessageSpec, MessageSpecs, PlainBodies
     from embedq.spark.datasource.writer import encode_chunks
 
     def batch(kinds, priority=0):

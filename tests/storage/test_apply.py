@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage import ops, schema
 from embedq.storage.catalogue import Catalogue

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import schema

@@ -15,8 +15,8 @@ import pytest
 from embedq import Broker
 from embedq.app.database_copy import copy_database
 from embedq.broker.host import open_engine
+from embedq.envelope.ids import SEQ_MAX, skip_lost_seqs
 from embedq.errors import StoreCorrupt
-from embedq.ids import SEQ_MAX, skip_lost_seqs
 from embedq.storage.connection import open_reader
 from embedq.storage.inspect import check
 from embedq.storage.read.readonly import ReadOnlyStore
@@ -182,8 +182,8 @@ def clock(monkeypatch):
         clock.now_s += seconds
 
     clock = SimpleNamespace(now_s=NOW_S, time=lambda: clock.now_s, sleep=sleep)
-    monkeypatch.setattr("embedq.ids.time", clock)
-    monkeypatch.setattr("embedq.ids.SystemClock", clock)
+    monkeypatch.setattr("embedq.envelope.ids.time", clock)
+    monkeypatch.setattr("embedq.envelope.ids.SystemClock", clock)
     return clock
 
 

@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from embedq.ids import SEQ_MAX
-from embedq.lifecycle import Reason
+from embedq.envelope.ids import SEQ_MAX
+from embedq.envelope.lifecycle import Reason
 from embedq.policy import QueuePolicy
 from embedq.storage import schema
 from embedq.storage.salvage.rebuilder import Rebuilder

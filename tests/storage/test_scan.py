@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from embedq.broker.host import open_engine
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import ErrorInfo, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.connection import open_reader

@@ -124,7 +124,7 @@ SCENARIOS = {
     """,
     "file watcher": """
         from pathlib import Path
-        from embedq.workers.file_watcher import FileWatcher
+        from embedq.workers.watching.file_watcher import FileWatcher
         close()
         assert FileWatcher([Path()], id).open() is None
         record()

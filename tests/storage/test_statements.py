@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, strategies as st
 
-from embedq.lifecycle import FINAL, Outcome
+from embedq.envelope.lifecycle import FINAL, Outcome
 from embedq.storage import ops, schema, statements as sql, workflow_tracker
 from embedq.storage.dialect import for_sqlite
 from embedq.storage.rows import DeadRow, DeliveryRow, Row, Stored

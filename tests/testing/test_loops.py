@@ -11,7 +11,7 @@ import pytest
 
 from embedq import Broker, RetryPolicy, UsageError
 from embedq.testing import Crash, Sandbox
-from embedq.workers.thread_pool import running_loop
+from embedq.workers.pools.thread_pool import running_loop
 
 ONCE = RetryPolicy(max_attempts=1)
 TENANT = ContextVar("tenant", default="none")

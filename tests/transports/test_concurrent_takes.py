@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from embedq import Broker
-from embedq.broker.large_bodies import LARGE_BODY_BYTES
+from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES
 from embedq.net.dispatch import Dispatcher
 from embedq_transports.mmqp.requests import Poll, encode_request
 from tests.conformance.transport_suite import dial
@@ -132,7 +132,7 @@ def probe(monkeypatch):
 @pytest.fixture
 def client(location, monkeypatch):
     """A client broker, whose claims the host limits as if all bodies were large."""
-    monkeypatch.setattr("embedq.broker.large_bodies._CLAIM_BYTES", 4)
+    monkeypatch.setattr("embedq.broker.claims.large_bodies._CLAIM_BYTES", 4)
     with Broker(location, durability="normal"), Broker(location, role="client") as client:
         client.queue(QUEUE).put(bytes(LARGE_BODY_BYTES + 1))
         client.queue(QUEUE).get().ack()

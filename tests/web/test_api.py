@@ -569,7 +569,7 @@ def test_id_and_key_remain_valid_after_a_redrive(broker, api):
 def test_committed_call_is_found_before_the_relay_moves_it(
     broker, shop, api, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("embedq.app.outbox.relay.Relays.start", lambda *_: None)
+    monkeypatch.setattr("embedq.outbox.relay.Relays.start", lambda *_: None)
     connect = partial(sqlite3.connect, tmp_path / "app.db")
     broker.outbox(connect).create_table()
     with closing(connect()) as db:

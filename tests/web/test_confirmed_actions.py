@@ -8,8 +8,8 @@ import pytest
 import embedq.web
 from embedq import Broker, JobFailed, RetryPolicy
 from embedq.access.records import STATES
-from embedq.broker.imported import ImportedLetter
-from embedq.lifecycle import Reason
+from embedq.broker.settlement.imported import ImportedLetter
+from embedq.envelope.lifecycle import Reason
 from embedq.message import Draft
 from embedq.payload import TEXT
 from embedq.web.application import ACTIONS

@@ -2,7 +2,7 @@
 
 import threading
 
-from embedq.workers import prefetch
+from embedq.workers.claiming import prefetch
 
 
 def open_tracker_before_prefetching(assign):

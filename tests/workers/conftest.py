@@ -15,8 +15,8 @@ from embedq.ipc.host.server import Server
 from embedq.message import AttemptRecord
 from embedq.policy import RetryPolicy
 from embedq.storage.rows import DeadRow
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -107,4 +107,4 @@ def env(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ConsumerEnv]
 
 @pytest.fixture(autouse=True)
 def fast_monitor(monkeypatch):
-    monkeypatch.setattr("embedq.workers.timeout_monitor._TICK_S", (0.02, 0.05))
+    monkeypatch.setattr("embedq.workers.calling.timeout_monitor._TICK_S", (0.02, 0.05))

@@ -13,9 +13,9 @@ from collections.abc import Callable
 
 from embedq.broker.host import open_engine
 from embedq.policy import QueuePolicy
-from embedq.workers.batches import Batch
+from embedq.workers.calling.batches import Batch
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
 
 PATH, LOG, KIND, HOW, SLOTS = sys.argv[1:6]
 log = os.open(LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND)

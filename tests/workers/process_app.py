@@ -15,10 +15,10 @@ from types import ModuleType
 from typing import Any, Self
 
 from embedq import Broker, Queue
-from embedq.catalogue import CATALOGUE
-from embedq.events import Notice
 from embedq.platform.processes import process_table
-from embedq.workers.process_pool import ProcessPool
+from embedq.telemetry.catalogue import CATALOGUE
+from embedq.telemetry.events import Notice
+from embedq.workers.pools.process_pool import ProcessPool
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -26,7 +26,7 @@ HEAD = """
 import asyncio, ctypes, os, re, signal, socket, sys, threading, time
 from pathlib import Path
 from embedq import Batch, Broker, Delivery, Reject, Retry, RetryPolicy
-from embedq.workers.worker_context import is_worker
+from embedq.workers.child.worker_context import is_worker
 
 FOLDER = Path(__file__).parent
 broker = Broker(FOLDER / "app.db", grace="20s")

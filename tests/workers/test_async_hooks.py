@@ -11,7 +11,7 @@ import pytest
 
 from embedq import Broker, UsageError
 from embedq.testing import Sandbox
-from embedq.workers import hook_loops
+from embedq.workers.hooks import hook_loops
 from tests.workers.process_app import App
 
 SOURCE = """

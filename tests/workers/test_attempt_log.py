@@ -8,7 +8,7 @@ import re
 import pytest
 
 from embedq import Broker, Reject, RetryPolicy, current_job, wait_for
-from embedq.workers.attempt_log import MAX_RECORDS, WINDOW_S, AttemptLog
+from embedq.workers.reporting.attempt_log import MAX_RECORDS, WINDOW_S, AttemptLog
 from tests.workers.process_app import App, until
 
 FAILING = """

@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.policy import RetryPolicy
-from embedq.workers.batches import Batch
+from embedq.workers.calling.batches import Batch
 
 
 def test_ready_messages_are_batched(env):

@@ -9,17 +9,17 @@ import pytest
 
 from embedq import Batch, Reject, RetryPolicy, StaleLease
 from embedq.broker.aio import settle_crashed
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.dispositions import ACK, timeout_rejection
 from embedq.broker.host import open_engine
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.refill import rebuild_index
 from embedq.broker.state import Waiter
 from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.message import ErrorInfo, draft
-from embedq.workers.claims import Claimer
-from embedq.workers.options import make_spec
-from embedq.workers.runner import Runner
+from embedq.workers.calling.runner import Runner
+from embedq.workers.claiming.claims import Claimer
+from embedq.workers.consumer.options import make_spec
 
 SIZE, PER_KEY, ATTEMPTS = 6, 4, 3
 CAUSE = ErrorInfo("Killed")

@@ -4,10 +4,10 @@ import pytest
 
 from embedq.broker.dispositions import ACK, Disposition, Nack, Rejected
 from embedq.decisions import Reject, Retry
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidOption
-from embedq.lifecycle import Reason
 from embedq.policy import RetryPolicy
-from embedq.workers.batches import Batch
+from embedq.workers.calling.batches import Batch
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy
 
 POLICY = OutcomePolicy(RetryPolicy(jitter="none"))

@@ -12,12 +12,12 @@ import msgspec
 import pydantic
 import pytest
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidOption
-from embedq.lifecycle import Reason
 from embedq.payload import BYTES, JSON, TEXT
-from embedq.workers.batches import Batch
-from embedq.workers.options import make_spec
+from embedq.workers.calling.batches import Batch
+from embedq.workers.consumer.options import make_spec
 
 
 @dataclass

@@ -7,7 +7,7 @@ import pytest
 from embedq import Broker
 from embedq.cli.exits import Exit, exit_code
 from embedq.errors import QueueError
-from embedq.workers.worker_handle import WorkerHandle
+from embedq.workers.pools.worker_handle import WorkerHandle
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -29,8 +29,8 @@ def app(tmp_path, monkeypatch):
 
     broker, refusals = Broker(tmp_path / "q.db", durability="normal"), []
     monkeypatch.setattr(WorkerHandle, "start", spawn)
-    monkeypatch.setattr("embedq.workers.process_pool._RESTART_BACKOFF_S", (0.001, 0.005))
-    monkeypatch.setattr("embedq.app.burst._POLL_S", 0.005)
+    monkeypatch.setattr("embedq.workers.pools.process_pool._RESTART_BACKOFF_S", (0.001, 0.005))
+    monkeypatch.setattr("embedq.app.running.burst._POLL_S", 0.005)
     broker.on("worker_refused", refusals.append)
     broker.queue("images").consumer(pool="process", concurrency=2)(classify)
 

@@ -4,9 +4,9 @@ import pytest
 
 from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost, StoreBusy, StoreClosed
-from embedq.workers.claims import Backoff, Claimer
-from embedq.workers.options import make_spec
-from embedq.workers.runner import Runner
+from embedq.workers.calling.runner import Runner
+from embedq.workers.claiming.claims import Backoff, Claimer
+from embedq.workers.consumer.options import make_spec
 
 
 @pytest.fixture

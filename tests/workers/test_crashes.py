@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from embedq.broker.host import open_engine
-from embedq.lifecycle import Reason
+from embedq.envelope.lifecycle import Reason
 from embedq.storage.rows import DeadRow
 from tests import processes
 from tests.processes import PYTHONPATH

@@ -5,11 +5,11 @@ import threading
 
 import pytest
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import StoreClosed
 from embedq.policy import RetryPolicy
 from embedq.workers import manager as manager_module, shutdown
-from embedq.workers.batches import Batch
+from embedq.workers.calling.batches import Batch
 
 
 class Gate:

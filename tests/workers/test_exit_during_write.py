@@ -8,7 +8,7 @@ from tests.processes import TIMEOUT_S
 PROGRAM = """
 import asyncio, threading
 from embedq import Broker, current_job
-from embedq.workers.thread_pool import ThreadPool
+from embedq.workers.pools.thread_pool import ThreadPool
 
 broker, writing, checked = Broker("q.db"), threading.Event(), threading.Event()
 

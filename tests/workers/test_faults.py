@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from embedq.broker.group_removal import remove_group
+from embedq.broker.queues.group_removal import remove_group
 from embedq.decisions import Reject
-from embedq.lifecycle import Reason
+from embedq.envelope.lifecycle import Reason
 from embedq.policy import RetryPolicy
-from embedq.workers import task_pool, thread_pool
-from embedq.workers.batches import Batch
+from embedq.workers.calling.batches import Batch
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
+from embedq.workers.pools import task_pool, thread_pool
 
 ONCE = RetryPolicy(max_attempts=1)
 
@@ -237,7 +237,7 @@ def test_task_pool_survives_an_internal_error(env, monkeypatch):
     async def handle(order: int):
         env.seen.append(order)
 
-    monkeypatch.setattr("embedq.workers.runner._INTERNAL_ERROR_DELAY_S", 0.01)
+    monkeypatch.setattr("embedq.workers.calling.runner._INTERNAL_ERROR_DELAY_S", 0.01)
     manager = env.consume(handle)
     inner = manager.pools[0].runner
     returned, left = inner.returned, [1]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from embedq.workers import file_watcher as module
-from embedq.workers.file_watcher import FileWatcher
+from embedq.workers.watching import file_watcher as module
+from embedq.workers.watching.file_watcher import FileWatcher
 from tests.processes import TIMEOUT_S
 
 pytest.importorskip("watchdog", reason="only on systems for which watchdog has wheels")

@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from embedq.workers.file_watcher import FileWatcher
+from embedq.workers.watching.file_watcher import FileWatcher
 from tests.platforms import windows_only
 
 

@@ -137,7 +137,7 @@ def test_forked_child_leaves_the_with_block_without_draining(tmp_path: Path):
 
 def test_forked_child_exits_even_if_flushing_fails(tmp_path: Path):
     program = (
-        "import os, sys\nfrom embedq.workers.runner import exit_forked_child\n"
+        "import os, sys\nfrom embedq.workers.calling.runner import exit_forked_child\n"
         "if not os.fork():\n"
         "    sys.stdout.close()\n    exit_forked_child(None)\n"
         "print(os.waitstatus_to_exitcode(os.wait()[1]))\n"

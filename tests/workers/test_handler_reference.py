@@ -13,8 +13,8 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import InvalidOption
-from embedq.workers.spec import HandlerReference, reference_to
-from embedq.workers.worker_process import NoHandler, load_consumer
+from embedq.workers.child.worker_process import NoHandler, load_consumer
+from embedq.workers.consumer.spec import HandlerReference, reference_to
 
 
 def ship(body: int) -> None:

@@ -35,7 +35,9 @@ def work():
 """
 FAIL_FAST = "from embedq.workers import process_pool\nprocess_pool._START_ATTEMPTS = 1\n"
 NEEDS_HOOK = "needs the application's hook around_handler(handlers.make_hook.<locals>.hook)"
-HEAD = "from handlers import broker, make_hook\nfrom embedq.workers.worker_context import *\n"
+HEAD = (
+    "from handlers import broker, make_hook\nfrom embedq.workers.child.worker_context import *\n"
+)
 HOOK = "broker.around_handler(make_hook('app'), import_in_workers=True)\n"
 
 
@@ -81,8 +83,8 @@ def test_worker_does_not_import_the_module_of_a_hook_unless_allowed(run_applicat
 
 
 def test_order_does_not_depend_on_which_module_the_worker_imports_first(tmp_path):
-    from embedq.workers.hook_loading import load_hooks
-    from embedq.workers.hooks import Hooks
+    from embedq.workers.child.hook_loading import load_hooks
+    from embedq.workers.hooks.hooks import Hooks
 
     application, worker = Hooks(), Hooks()
     for hook in (list, dict):
@@ -166,8 +168,8 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize("kind", ["on_worker_start", "on_worker_stop", "propagate"])
 def test_every_missing_hook_is_named(kind):
-    from embedq.workers.hook_loading import load_hooks
-    from embedq.workers.hooks import Hooks
+    from embedq.workers.child.hook_loading import load_hooks
+    from embedq.workers.hooks.hooks import Hooks
 
     application = Hooks()
     application.around_handler(dict)
@@ -214,8 +216,8 @@ if __name__ == "__main__":
     ids=["closure", "default", "keyword", "method"],
 )
 def test_function_with_other_state_does_not_replace_a_hook(make_hook):
-    from embedq.workers.hook_loading import load_hooks
-    from embedq.workers.hooks import Hooks
+    from embedq.workers.child.hook_loading import load_hooks
+    from embedq.workers.hooks.hooks import Hooks
 
     application, worker = Hooks(), Hooks()
     for hooks, state in [(application, 1), (application, 2), (worker, 1)]:

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from embedq import Broker, InvalidOption
-from embedq.workers.hooks import Hooks
+from embedq.workers.hooks.hooks import Hooks
 from tests.workers.process_app import App, until
 
 HOOKS = """
@@ -81,7 +81,7 @@ def work(): note(READY)
 def test_worker_that_is_stopped_just_after_its_start_hooks_calls_its_stop_hooks(tmp_path):
     source = """
 import signal
-from embedq.workers.worker_process import Worker
+from embedq.workers.child.worker_process import Worker
 
 @broker.on_worker_start
 def connect():

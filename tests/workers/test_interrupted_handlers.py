@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from embedq import Batch, Delivery, Reject, RetryPolicy
-from embedq.broker.delivery import CancelToken
-from embedq.lifecycle import Outcome
-from embedq.workers import shutdown, task_pool, thread_pool
+from embedq.broker.settlement.delivery import CancelToken
+from embedq.envelope.lifecycle import Outcome
+from embedq.workers import shutdown
+from embedq.workers.pools import task_pool, thread_pool
 from tests.polling import wait_until
 from tests.workers.process_app import App, until
 

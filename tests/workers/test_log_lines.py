@@ -11,10 +11,10 @@ import pytest
 
 from embedq import Broker, JobFailed, Reject, RetryPolicy, gather, step
 from embedq.cli.output import _WarningHandler
-from embedq.support import log_records
-from embedq.support.log_entries import LogEntry
-from embedq.support.log_records import LOGGERS
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
+from embedq.telemetry import log_records
+from embedq.telemetry.log_entries import LogEntry
+from embedq.telemetry.log_records import LOGGERS
+from embedq.workers.reporting.console_log import ConsoleHandler, ConsoleOptions
 from tests.processes import PYTHONPATH, TIMEOUT_S, run
 
 BREAKS = ["\n", "\r", "\r\n", "\v", "\f", "\x1c", "\x85", "\u2028", "\x1b[1G", "\n\n"]

@@ -5,8 +5,8 @@ import threading
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
 from tests.workers.process_app import until
 
 
@@ -120,7 +120,7 @@ def test_failing_check_does_not_skip_other_pools(env, caplog):
 
 
 def test_thread_pool_survives_an_internal_error(env, monkeypatch):
-    monkeypatch.setattr("embedq.workers.runner._INTERNAL_ERROR_DELAY_S", 0.1)
+    monkeypatch.setattr("embedq.workers.calling.runner._INTERNAL_ERROR_DELAY_S", 0.1)
     left = [1]
     manager = env.consume(env.seen.append)
     run = manager.pools[0].runner.run

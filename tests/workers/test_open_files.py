@@ -11,14 +11,14 @@ import pytest
 from embedq import Broker
 from embedq.errors import StoreFailed
 from embedq.storage.disk import descriptors
-from embedq.workers import open_files
+from embedq.workers.pools import open_files
 from tests.platforms import needs
 from tests.processes import PYTHONPATH, run
 
 PROGRAM = """
 import os, resource, sys
 from embedq import Broker, StoreFailed
-from embedq.workers.process_pool import _pools
+from embedq.workers.pools.process_pool import _pools
 from tests.polling import wait_until
 
 broker = Broker("jobs.db", grace="1s", role=os.environ["ROLE"], durability="normal")

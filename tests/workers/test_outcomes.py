@@ -4,8 +4,8 @@ import pytest
 
 from embedq.broker.dispositions import ACK, Nack, Rejected
 from embedq.decisions import Reject, Retry
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import InvalidPayload
-from embedq.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.policy import RetryPolicy
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, describe_error

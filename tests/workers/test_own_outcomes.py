@@ -7,7 +7,7 @@ import pytest
 
 from embedq import Batch, Broker, Delivery, wait_for
 from embedq.jobs.workflows import run_end
-from embedq.workers.runner import Runner
+from embedq.workers.calling.runner import Runner
 from tests.processes import TIMEOUT_S
 
 WAYS = {

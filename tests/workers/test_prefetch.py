@@ -10,16 +10,16 @@ from collections import Counter
 import pytest
 
 from embedq import RetryPolicy
+from embedq.broker.claims.recalls import Recalls
 from embedq.broker.dispositions import RELEASED, Nack
-from embedq.broker.purge import purge_group, purge_queue
-from embedq.broker.recalls import Recalls
+from embedq.broker.maintenance.purge import purge_group, purge_queue
 from embedq.errors import InvalidOption, StoreBusy
 from embedq.ipc.progress.shared_recalls import share_recalls
 from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.message import Draft
-from embedq.workers import prefetch
-from embedq.workers.options import make_spec
+from embedq.workers.claiming import prefetch
+from embedq.workers.consumer.options import make_spec
 from tests.workers.prefetching import BLOCKED, JSON, TOTAL, consumer, deterministic_sizes, env
 from tests.workers.process_app import App, until
 

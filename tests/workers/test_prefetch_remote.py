@@ -11,7 +11,7 @@ from embedq.broker.dispositions import UNSTARTED
 from embedq.ipc import protocol
 from embedq.ipc.client.handles import RemoteLease
 from embedq.ipc.host import permits
-from embedq.workers import permit_window
+from embedq.workers.claiming import permit_window
 from tests.workers.conftest import consumer_env
 from tests.workers.prefetching import BLOCKED, TOTAL, consumer, deterministic_sizes
 

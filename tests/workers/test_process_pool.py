@@ -18,12 +18,12 @@ from typing import Any
 import pytest
 
 from embedq import Broker
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import UsageError
-from embedq.events import Notice
 from embedq.ipc.host.recovery import SessionCleanup
 from embedq.ipc.progress.table import ProgressTable
-from embedq.lifecycle import Outcome
-from embedq.workers.worker_handle import State, WorkerHandle
+from embedq.telemetry.events import Notice
+from embedq.workers.pools.worker_handle import State, WorkerHandle
 from tests.platforms import WINDOWS, needs
 from tests.workers.crash_codes import SEGFAULT_TEXT
 from tests.workers.process_app import App, until
@@ -79,7 +79,7 @@ def test_poison_message_is_dead_lettered_after_three_worker_crashes(tmp_path: Pa
 
 QUICK = """
 if is_worker():  # Claim 1, 4 and 16 messages, regardless of machine speed.
-    from embedq.workers import prefetch
+    from embedq.workers.claiming import prefetch
     prefetch.WARMUP_CALLS, prefetch.PREFETCH_S, prefetch.HOLD_S = 1, 1e6, 1e6
 
 jobs = broker.queue("jobs", retry=AT_ONCE)
@@ -388,7 +388,7 @@ def test_startup_failure_is_reported_and_retried(tmp_path: Path, what: str, expe
 
 #: Queued notifications are never sent, as if the worker always died before its sender thread ran.
 STALLED_SENDER = """
-from embedq.workers.worker_status import NotificationSender
+from embedq.workers.pools.worker_status import NotificationSender
 NotificationSender.send = lambda *_: None
 """
 

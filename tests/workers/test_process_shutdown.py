@@ -37,7 +37,7 @@ def work(how: str, delivery: Delivery) -> None:
         time.sleep(float(how))
     note("end", how)
 """
-SHORT_ORPHAN_GRACE = "import embedq.workers.worker_process as w\nw.ORPHAN_GRACE_S = 1.5\n"
+SHORT_ORPHAN_GRACE = "import embedq.workers.child.worker_process as w\nw.ORPHAN_GRACE_S = 1.5\n"
 LOGGED = """
     import logging
     logging.basicConfig(level=logging.INFO, format="%(message).300s")

@@ -15,11 +15,11 @@ from embedq.broker.dispositions import ACK
 from embedq.broker.host import open_engine
 from embedq.decisions import Reject, Retry
 from embedq.policy import RetryPolicy
-from embedq.workers import task_pool, thread_pool
-from embedq.workers.batches import Batch
+from embedq.workers.calling.batches import Batch
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
 from embedq.workers.outcomes import OutcomePolicy
+from embedq.workers.pools import task_pool, thread_pool
 
 COUNT = 150
 BEHAVIORS = [

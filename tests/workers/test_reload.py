@@ -10,9 +10,9 @@ from queue import SimpleQueue
 
 import pytest
 
-from embedq.workers import reload as module
-from embedq.workers.file_watcher import FileWatcher
-from embedq.workers.reload import SourceTree, SourceWatcher
+from embedq.workers.watching import reload as module
+from embedq.workers.watching.file_watcher import FileWatcher
+from embedq.workers.watching.reload import SourceTree, SourceWatcher
 from tests.processes import TIMEOUT_S
 
 pytestmark = pytest.mark.slow

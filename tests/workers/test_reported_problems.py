@@ -9,9 +9,9 @@ import pytest
 
 import embedq.web
 from embedq import Broker, Delivery, RetryPolicy
-from embedq.events import Notice
 from embedq.platform.processes import host_name
-from embedq.workers.worker_handle import WorkerHandle
+from embedq.telemetry.events import Notice
+from embedq.workers.pools.worker_handle import WorkerHandle
 from tests.cli.conftest import Command
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
@@ -23,8 +23,8 @@ ONCE = RetryPolicy(max_attempts=1)
 
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch):
-    monkeypatch.setattr("embedq.app.process_reporter.REPORT_INTERVAL_S", 0.02)
-    monkeypatch.setattr("embedq.workers.process_pool._RESTART_BACKOFF_S", (0.1, 0.2))
+    monkeypatch.setattr("embedq.app.running.process_reporter.REPORT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("embedq.workers.pools.process_pool._RESTART_BACKOFF_S", (0.1, 0.2))
     for module in ("thread_pool", "task_pool"):
         monkeypatch.setattr(f"embedq.workers.{module}.CANCEL_GRACE_S", 0.02)
 

@@ -10,8 +10,8 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
 
 COUNT = 1000
 

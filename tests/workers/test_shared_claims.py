@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from embedq.broker.dispositions import ACK
-from embedq.workers.shared_claims import SharedClaims
+from embedq.workers.claiming.shared_claims import SharedClaims
 from tests.polling import wait_until
 from tests.reliability.interrupt_injection import interruptions
 from tests.workers.conftest import TIMEOUT_S

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import pytest
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import InvalidOption
 from embedq.payload import unsupported_type
-from embedq.workers.batches import Batch
-from embedq.workers.signature import describe_handler, is_async, read_signature
+from embedq.workers.calling.batches import Batch
+from embedq.workers.consumer.signature import describe_handler, is_async, read_signature
 
 if TYPE_CHECKING:
     from typing import Optional

@@ -6,10 +6,10 @@ import pytest
 
 from embedq.errors import DuplicateConsumer, InvalidName, InvalidOption
 from embedq.policy import RetryPolicy
-from embedq.workers.batches import Batch
-from embedq.workers.options import make_spec
-from embedq.workers.registry import Consumers
-from embedq.workers.spec import ConsumerSpec
+from embedq.workers.calling.batches import Batch
+from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.registry import Consumers
+from embedq.workers.consumer.spec import ConsumerSpec
 
 
 def ship(order: int) -> None: ...

@@ -5,11 +5,11 @@ import threading
 
 import pytest
 
-from embedq.workers import task_pool, thread_pool
-from embedq.workers.process_pool import ProcessPool, WorkerHandle
-from embedq.workers.reload import SourceTree, SourceWatcher
-from embedq.workers.runner import Runner
-from embedq.workers.timeout_monitor import TimeoutMonitor
+from embedq.workers.calling.runner import Runner
+from embedq.workers.calling.timeout_monitor import TimeoutMonitor
+from embedq.workers.pools import task_pool, thread_pool
+from embedq.workers.pools.process_pool import ProcessPool, WorkerHandle
+from embedq.workers.watching.reload import SourceTree, SourceWatcher
 from tests.workers.process_app import App, until
 
 

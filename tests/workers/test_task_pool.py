@@ -7,13 +7,13 @@ import time
 
 import pytest
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.decisions import Reject
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy, RetryPolicy
-from embedq.workers import task_pool
+from embedq.workers.consumer.options import make_spec
 from embedq.workers.manager import ConsumerManager
-from embedq.workers.options import make_spec
+from embedq.workers.pools import task_pool
 from tests.polling import async_wait_until
 from tests.processes import TIMEOUT_S
 

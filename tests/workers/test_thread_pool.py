@@ -7,12 +7,12 @@ import threading
 
 import pytest
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.decisions import Reject, Retry
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import StoreBusy
-from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy, RetryPolicy
-from embedq.workers import thread_pool
+from embedq.workers.pools import thread_pool
 from tests.platforms import needs
 
 

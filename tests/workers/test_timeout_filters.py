@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from embedq import Batch, Broker, Delivery, RetryPolicy, current_job
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from tests.workers.process_app import App
 
 FILTERS = pytest.mark.parametrize(

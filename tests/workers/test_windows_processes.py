@@ -94,7 +94,7 @@ def test_ctrl_c_drains_a_busy_and_an_idle_worker(tmp_path):
 
 def test_blocked_worker_and_its_subprocess_end_with_the_application(tmp_path):
     source = """
-from embedq.workers.worker_process import Worker
+from embedq.workers.child.worker_process import Worker
 Worker._monitor_parent = lambda _: None  # leaves only the job object
 
 @broker.queue("jobs").consumer(pool="process")

@@ -15,11 +15,11 @@ import pytest
 
 from embedq.platform.processes import resident_bytes
 from embedq.platform.signals import CANCEL
-from embedq.workers import worker_handle
-from embedq.workers.spec import HandlerReference
-from embedq.workers.worker_handle import ESCALATION_S, EXIT_S, State, WorkerHandle
-from embedq.workers.worker_process import WorkerConfig
-from embedq.workers.worker_status import CELLS, SignalAction, WorkerStatus
+from embedq.workers.child.worker_process import WorkerConfig
+from embedq.workers.consumer.spec import HandlerReference
+from embedq.workers.pools import worker_handle
+from embedq.workers.pools.worker_handle import ESCALATION_S, EXIT_S, State, WorkerHandle
+from embedq.workers.pools.worker_status import CELLS, SignalAction, WorkerStatus
 
 GRACE_S = 30.0
 

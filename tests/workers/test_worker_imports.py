@@ -23,7 +23,7 @@ def loaded(code: str) -> set[str]:
 def test_a_worker_loads_neither_a_host_nor_asyncio() -> None:
     program = "from embedq import Broker, Delivery; Broker('q.db').queue('orders')"
     assert (
-        loaded(f"import embedq.workers.worker_process, embedq.ipc.client.dealer; {program}")
+        loaded(f"import embedq.workers.child.worker_process, embedq.ipc.client.dealer; {program}")
         == set()
     )
 

@@ -93,7 +93,7 @@ for case in CASES:
 
 if __name__ == "__main__":
     from embedq.platform import watchdog
-    from embedq.workers import process_pool, worker_handle
+    from embedq.workers.pools import process_pool, worker_handle
 
     worker_handle.EXIT_S, sys.modules[watchdog.Watchdog.__module__]._KILL_DELAY_S = 1.0, 0.5
     process_pool.MIN_GRACE_S = GRACE_S

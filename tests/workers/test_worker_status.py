@@ -13,7 +13,7 @@ import pytest
 
 from embedq.errors import InvalidOption
 from embedq.platform.pipes import send_frame
-from embedq.workers.worker_status import (
+from embedq.workers.pools.worker_status import (
     BACKLOG,
     Notification,
     NotificationSender,

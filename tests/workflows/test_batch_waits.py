@@ -6,7 +6,8 @@ import threading
 import pytest
 
 from embedq import Broker, RetryPolicy
-from embedq.broker import idle, maintenance
+from embedq.broker.maintenance import maintenance
+from embedq.broker.waiting import idle
 from embedq.errors import UsageError
 from embedq.jobs import handle as handles
 from tests.polling import wait_until

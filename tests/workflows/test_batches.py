@@ -25,8 +25,8 @@ from embedq import (
     sleep,
     step,
 )
-from embedq.broker import maintenance
 from embedq.broker.jobs import batch_runs
+from embedq.broker.maintenance import maintenance
 from embedq.errors import StoreBusy
 from embedq.jobs.status import ChildCounts
 from embedq.names import BATCH_QUEUE

@@ -81,7 +81,7 @@ def test_worker_in_a_client(path, function):
 
 @pytest.mark.slow
 def test_tcp_worker_continues_after_the_host_is_killed(remote, monkeypatch):
-    monkeypatch.setattr("embedq.app.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr("embedq.node.roles.CONNECT_TIMEOUT_S", TIMEOUT_S)
     host, broker = remote.host(), remote.broker()
     job = declare(broker)
     with broker:
@@ -180,7 +180,7 @@ def test_next_host_cancels_the_remaining_children(path, monkeypatch):
     broker, handle = suspended_parent(path)
     with monkeypatch.context() as patch:  # as if the host died after the first commit
         patch.setattr("embedq.broker.jobs.resumption.run_due_batch", lambda _: False)
-        patch.setattr("embedq.broker.maintenance.run_due_batch", lambda _: False)
+        patch.setattr("embedq.broker.maintenance.maintenance.run_due_batch", lambda _: False)
         with broker:
             assert handle.cancel()
             assert len(broker.jobs.list(state="delayed")) == 1

@@ -346,7 +346,7 @@ def render(started):
 
 @pytest.fixture
 def fast_polls(monkeypatch):
-    monkeypatch.setattr("embedq.jobs.cleanup_poll._INTERVAL_S", 0.01)
+    monkeypatch.setattr("embedq.jobs.running.cleanup_poll._INTERVAL_S", 0.01)
 
 
 @pytest.mark.usefixtures("fast_polls")

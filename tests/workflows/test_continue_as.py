@@ -25,7 +25,7 @@ from embedq import (
     step,
     wait_for,
 )
-from embedq.jobs import workflow
+from embedq.jobs.workflows import workflow
 from embedq.storage import schema
 from embedq.testing import Sandbox
 from tests.processes import TIMEOUT_S

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from embedq import JobFailed, gather
-from embedq.jobs import workflow
+from embedq.jobs.workflows import workflow
 
 KINDS = ["struct", "array", "model", "dataclass", "tuple"]
 FIELDS = {"text": (str, ...), "size": (int, 0)}

@@ -9,7 +9,7 @@ import pytest
 
 import embedq.web
 from embedq import Broker, RetryPolicy, continue_as, current_job, step
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage.inspect import Severity, check
 from embedq.storage.read import browse, scan
 from embedq.storage.read.readonly import ReadOnlyStore

@@ -14,7 +14,7 @@ import embedq
 from embedq import Broker, RetryPolicy, agather, asleep, astep, await_for, step
 from embedq.broker.jobs import suspension
 from embedq.jobs.workflows import parked_waits
-from embedq.workers import task_pool
+from embedq.workers.pools import task_pool
 from tests.jobs.deploy import declare_in_worker, deploy, folder
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, kill

@@ -20,7 +20,7 @@ log = logging.getLogger("benchmark")
 PROGRAM = """
 import sys
 from embedq import Broker
-from embedq.workers import prefetch
+from embedq.workers.claiming import prefetch
 prefetch.PREFETCH_S = prefetch.HOLD_S = 60  # otherwise the slowdown would reduce the batches
 broker = Broker(sys.argv[1], durability="normal")
 job = broker.job(lambda a, b: a + b, name="add")

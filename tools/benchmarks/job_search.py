@@ -12,7 +12,7 @@ from benchmarks.web import dashboard, milliseconds
 from embedq import Broker, ErrorInfo
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.engine import Engine
-from embedq.jobs.job import AnyJob
+from embedq.jobs.declaring.job import AnyJob
 
 _BATCH = 1000
 #: The order number of the oldest job, which a search reaches last.

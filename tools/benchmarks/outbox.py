@@ -14,7 +14,7 @@ from typing import Any
 
 from benchmarks.measure import BODY, TIMEOUT_S, Case, Run, rate, wait_until
 from embedq import Broker
-from embedq.app.outbox.relay import _POLL_S
+from embedq.outbox.relay import _POLL_S
 
 Connect = Callable[[], Any]
 Database = Callable[[Run], AbstractContextManager[Connect]]

@@ -8,10 +8,10 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from embedq.app.host import Host
-from embedq.app.roles import Node
 from embedq.errors import EmbedqError
 from embedq.names import is_stream_queue
+from embedq.node.host import Host
+from embedq.node.roles import Node
 
 _log = logging.getLogger("embedq")
 

@@ -11,7 +11,7 @@ from embedq.workers.services import ServiceThread
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.broker.idle import Target
+    from embedq.broker.waiting.idle import Target
     from embedq.workers.manager import ConsumerManager
 
 _POLL_S: Final = 0.25

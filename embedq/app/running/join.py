@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from embedq.app.backend import BackendHolder
 from embedq.broker.backend import Backend
-from embedq.broker.idle import IdleState, Target
-from embedq.broker.join import ajoin, join
+from embedq.broker.waiting.idle import IdleState, Target
+from embedq.broker.waiting.join import ajoin, join
 from embedq.clock import SystemClock
 from embedq.errors import UsageError
+from embedq.node.backend import BackendHolder
 from embedq.support.imports import imported_module
-from embedq.workers.worker_context import CURRENT_WORKER
+from embedq.workers.child.worker_context import CURRENT_WORKER
 
 _log = logging.getLogger("embedq")
 
@@ -122,7 +122,7 @@ class Join:
 
     def _check_consumers(self, backend: Backend) -> None:
         """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
-        from embedq.app.burst import find_failure  # noqa: PLC0415  # lazy import
+        from embedq.app.running.burst import find_failure  # noqa: PLC0415  # lazy import
 
         self._check_exit(backend, None)
         if not self._has_checked:
@@ -222,7 +222,7 @@ class Join:
 
 def _exit_waits(backend: Backend) -> Any:  # noqa: ANN401
     """Return the module `exit_waits` if the exit affects a database. Every start imports it."""
-    module = imported_module("embedq.broker.exit_waits")
+    module = imported_module("embedq.broker.waiting.exit_waits")
     return module if module is not None and module.applies_to(backend.path) else None
 
 

@@ -11,13 +11,13 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from embedq.app.backlog import log_backlog
-from embedq.app.failed_exit import current_failure
-from embedq.app.join import stop_after
 from embedq.app.redefinition import warn_about_old_handlers
+from embedq.app.running.backlog import log_backlog
+from embedq.app.running.join import stop_after
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, UsageError, WrongVersion, join_hint
 from embedq.ipc.routes import IN_PROCESS
+from embedq.node.failed_exit import current_failure
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.policy import Duration
 from embedq.storage import reentry
@@ -27,15 +27,15 @@ from embedq.support.fork import detect_fork
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.locks import LazyRLock
-from embedq.workers.hooks import PreserveError
+from embedq.workers.hooks.hooks import PreserveError
 
 if TYPE_CHECKING:
     import asyncio
 
     from embedq.app.broker import Broker
     from embedq.app.listeners import ListenerService
-    from embedq.app.roles import Node
-    from embedq.app.standby import Standby
+    from embedq.app.running.standby import Standby
+    from embedq.node.roles import Node
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.shutdown import Report, Signals
 
@@ -204,7 +204,7 @@ class Lifecycle:
         With `resume`, a host of another release causes a standby that calls it, instead of
         WrongVersion. `resumed` is the standby that repeats its start.
         """
-        from embedq.app.process_reporter import ProcessReporter  # noqa: PLC0415
+        from embedq.app.running.process_reporter import ProcessReporter  # noqa: PLC0415
 
         self._check_stopped(resumed)  # A drain may be waiting for the caller.
         self._check_threads_can_start()
@@ -269,7 +269,7 @@ class Lifecycle:
         return node
 
     def _stand_by(self, refusal: WrongVersion, resume: Callable[[Standby], object]) -> None:
-        from embedq.app.standby import Standby  # noqa: PLC0415  # lazy import
+        from embedq.app.running.standby import Standby  # noqa: PLC0415  # lazy import
 
         self._holder.stand_by(refusal)
         self._standby = Standby(self._holder, resume)
@@ -277,7 +277,7 @@ class Lifecycle:
         self._register_for_exit()
 
     def _register_for_exit(self) -> None:
-        from embedq.app import process_exit  # noqa: PLC0415  # lazy import
+        from embedq.app.running import process_exit  # noqa: PLC0415  # lazy import
 
         self._stopped_at_exit = None
         process_exit.register(self)
@@ -321,7 +321,7 @@ class Lifecycle:
         self, grace: Duration | None, finish_burst: Callable[[], object], *, burst: bool
     ) -> Report:
         """Start, wait for a signal or `request_stop`, and stop. See `Broker.run`."""
-        from embedq.app.burst import stop_on_start_failure  # noqa: PLC0415
+        from embedq.app.running.burst import stop_on_start_failure  # noqa: PLC0415
         from embedq.workers.shutdown import Report, Signals, drain_on_signal  # noqa: PLC0415
 
         seconds = self._grace_period(grace)

@@ -27,14 +27,14 @@ import weakref
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from embedq.broker import exit_waits
+from embedq.broker.waiting import exit_waits
 from embedq.support import executors  # registers the hook of ThreadPoolExecutor before ours
 from embedq.support.fork import detect_fork, is_multiprocessing_child
 from embedq.support.imports import imported_module
-from embedq.workers.exit_refusals import is_exiting
+from embedq.workers.calling.exit_refusals import is_exiting
 
 if TYPE_CHECKING:
-    from embedq.app.lifecycle import Lifecycle
+    from embedq.app.running.lifecycle import Lifecycle
 
 _POLL_S: Final = 0.02
 #: The brokers that have been started, in the order of their latest start.

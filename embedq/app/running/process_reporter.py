@@ -27,14 +27,14 @@ from embedq.version import __version__
 from embedq.workers.services import Service, ServiceFactory, ServiceThread
 
 if TYPE_CHECKING:
-    from embedq.app.roles import Node
     from embedq.broker.backend import Backend
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.net.listener import ListenerStats
+    from embedq.node.roles import Node
     from embedq.workers.manager import ConsumerManager
-    from embedq.workers.process_pool import ProcessPool
-    from embedq.workers.task_pool import TaskPool
-    from embedq.workers.thread_pool import ThreadPool
+    from embedq.workers.pools.process_pool import ProcessPool
+    from embedq.workers.pools.task_pool import TaskPool
+    from embedq.workers.pools.thread_pool import ThreadPool
 
 #: Shutdown waits this long for the final report. If it is lost, the previous report expires.
 _STOP_TIMEOUT_S = 0.1

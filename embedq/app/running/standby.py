@@ -7,9 +7,9 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Final
 
-from embedq.app.backend import BackendHolder
 from embedq.errors import EmbedqError, StoreInUse, WrongVersion
 from embedq.ipc.runtime_dir import find_host
+from embedq.node.backend import BackendHolder
 from embedq.workers.services import ServiceThread
 
 #: The time between two checks of a file, and of a host or a server on the network.

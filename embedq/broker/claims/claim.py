@@ -7,20 +7,29 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
-from embedq.broker.acks import DropLeasesTask, RejectTask, ReleaseTask, ReleaseUnstartedTask
+from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES, candidate_limit, excess_of
+from embedq.broker.claims.ready import Entry, LimiterHooks, Timeline
+from embedq.broker.claims.refill import rebuild_index, refill_index
 from embedq.broker.core import BarrierTask, CompositeTask, Core, emit_message_event
-from embedq.broker.crash_reports import crash_summary, host_crash_error, host_crash_summary
 from embedq.broker.dead_letters import record_dead_letter
-from embedq.broker.debounce import SupersedeTask, block_successors
 from embedq.broker.dispositions import NOT_REPEATED, UNSTARTED
-from embedq.broker.encoding import checksum
-from embedq.broker.expiry import EXPIRED_DETAIL, expire_ahead
-from embedq.broker.large_bodies import LARGE_BODY_BYTES, candidate_limit, excess_of
-from embedq.broker.lease_recovery import has_start_marker
-from embedq.broker.ready import Entry, LimiterHooks, Timeline
-from embedq.broker.refill import rebuild_index, refill_index
-from embedq.broker.retries import delaying_leases, limit_claim, next_suspect
-from embedq.broker.settle import Settlement, SettlePairs
+from embedq.broker.maintenance.expiry import EXPIRED_DETAIL, expire_ahead
+from embedq.broker.puts.debounce import SupersedeTask, block_successors
+from embedq.broker.puts.encoding import checksum
+from embedq.broker.recovery.crash_reports import (
+    crash_summary,
+    host_crash_error,
+    host_crash_summary,
+)
+from embedq.broker.recovery.lease_recovery import has_start_marker
+from embedq.broker.settlement.acks import (
+    DropLeasesTask,
+    RejectTask,
+    ReleaseTask,
+    ReleaseUnstartedTask,
+)
+from embedq.broker.settlement.retries import delaying_leases, limit_claim, next_suspect
+from embedq.broker.settlement.settle import Settlement, SettlePairs
 from embedq.broker.state import (
     NO_TIMES,
     ClaimOptions,
@@ -31,8 +40,8 @@ from embedq.broker.state import (
     Waiter,
     Waiters,
 )
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import GroupNotFound, LimitExceeded
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
 from embedq.storage.ops.prefetch import Withhold
@@ -477,7 +486,7 @@ class ClaimRequest:
         self.prefetch: ProgressSource | None = None
         #: Set if the new leases are renewed automatically.
         self.liveness_check: LivenessCheck | None = None
-        #: Whether the limit of `embedq.broker.large_bodies` applies.
+        #: Whether the limit of `embedq.broker.claims.large_bodies` applies.
         self.limit_bytes = False
         self.task_type: Callable[..., ClaimTask] = ClaimTask
 

@@ -19,7 +19,7 @@ from embedq.broker.state import NO_TIMES, GroupState, Lease, ProgressSource, Que
 from embedq.errors import StorageError
 
 if TYPE_CHECKING:
-    from embedq.broker.recalls import Recalls
+    from embedq.broker.claims.recalls import Recalls
     from embedq.storage.writer import Writer
 
 _Pairs = list[tuple[Lease, Disposition]]

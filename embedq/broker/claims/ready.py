@@ -23,7 +23,7 @@ from itertools import filterfalse, islice
 from typing import Any, Protocol
 
 from embedq.broker.limits.options import DeliveryLimit
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.limits import LIMITS
 from embedq.storage import tail
 from embedq.storage.ops import Op

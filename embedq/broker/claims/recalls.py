@@ -13,7 +13,7 @@ from array import array
 from collections.abc import Callable
 from typing import Final
 
-from embedq.broker.ready import PRIORITY_LEVELS
+from embedq.broker.claims.ready import PRIORITY_LEVELS
 from embedq.support.locks import new_rlock
 
 #: Queues share a row if their ids are equal modulo this number, which only causes extra recalls.

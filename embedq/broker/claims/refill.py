@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from embedq.broker.claims.ready import Entry, Timeline
 from embedq.broker.core import Core, emit_message_event
-from embedq.broker.crash_reports import host_crash_summary
-from embedq.broker.failure_log import log_crash
-from embedq.broker.lease_recovery import adopt_delivery, count_open_delivery
-from embedq.broker.ready import Entry, Timeline
+from embedq.broker.monitoring.failure_log import log_crash
+from embedq.broker.recovery.crash_reports import host_crash_summary
+from embedq.broker.recovery.lease_recovery import adopt_delivery, count_open_delivery
 from embedq.broker.state import GroupState
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage import reentry
 from embedq.storage.read.limits import left_open
 from embedq.storage.rows import SUSPENDED, LastDelivery, Load, LoadDue, Waiting

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from zlib import crc32
 
-from embedq.broker.acks import AckTask
-from embedq.broker.claim import ClaimTask, abandon_claim, deliverable_leases
+from embedq.broker.claims.claim import ClaimTask, abandon_claim, deliverable_leases
+from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES
 from embedq.broker.core import Core
-from embedq.broker.large_bodies import LARGE_BODY_BYTES
+from embedq.broker.settlement.acks import AckTask
 from embedq.broker.state import GroupState, Lease
 from embedq.storage.ops import Ack as AckOp, Op, Start
 

@@ -21,11 +21,11 @@ from typing import Any
 
 import msgspec
 
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
+from embedq.broker.claims.large_bodies import excess_of
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import Core
-from embedq.broker.encoding import checksum
-from embedq.broker.large_bodies import excess_of
-from embedq.broker.ready import Entry
+from embedq.broker.puts.encoding import checksum
 from embedq.broker.state import GroupState, KeyTail
 from embedq.storage.ops import Ack, Op, Release, Start
 from embedq.storage.rows import Stored

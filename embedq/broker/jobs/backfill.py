@@ -5,15 +5,15 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from embedq.broker.call_records import Record, commit_recorded, current_call
 from embedq.broker.core import Core, ExclusiveCompositeTask, ExclusiveOpsTask
 from embedq.broker.jobs.bounds import format_time
 from embedq.broker.jobs.schedules import get_schedule, schedule_not_found, tick_draft
 from embedq.broker.jobs.timetable import Timetable
-from embedq.broker.put import PutRequest, needs_recount, queue_full
-from embedq.broker.registry import declare_queue
+from embedq.broker.puts.put import PutRequest, needs_recount, queue_full
+from embedq.broker.queues.registry import declare_queue
+from embedq.broker.recovery.call_records import Record, commit_recorded, current_call
+from embedq.envelope.headers import counted_header_bytes
 from embedq.errors import InvalidOption, LimitExceeded
-from embedq.headers import counted_header_bytes
 from embedq.storage.ops import MarkJobQueue
 
 if TYPE_CHECKING:

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 import msgspec
 
-from embedq.broker.call_records import commit_once, current_call
 from embedq.broker.core import Core
-from embedq.broker.encoding import row_from_draft
 from embedq.broker.jobs.suspension import Children, WaitRequest, child_rows
-from embedq.broker.multi_put import MultiQueueRequest
-from embedq.broker.put import RowsPut
-from embedq.broker.registry import ensure_group, ensure_queue
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.multi_put import MultiQueueRequest
+from embedq.broker.puts.put import RowsPut
+from embedq.broker.queues.registry import ensure_group, ensure_queue
+from embedq.broker.recovery.call_records import commit_once, current_call
 from embedq.broker.state import QueueState
 from embedq.message import Draft
 from embedq.names import BATCH_QUEUE

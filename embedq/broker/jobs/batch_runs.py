@@ -10,14 +10,14 @@ from contextlib import suppress
 
 import msgspec
 
-from embedq.broker.claim import ClaimRequest, run_claim
+from embedq.broker.claims.claim import ClaimRequest, run_claim
 from embedq.broker.core import CompositeTask, Core
 from embedq.broker.dead_letters import RedriveTask
 from embedq.broker.dispositions import RELEASED, AckWithResult, Disposition, Rejected
 from embedq.broker.jobs.suspension import Opening, WaitRequest, open_waits
 from embedq.broker.jobs.tasks import finish_cleanup
-from embedq.broker.registry import find_group
-from embedq.broker.settle import Settlement
+from embedq.broker.queues.registry import find_group
+from embedq.broker.settlement.settle import Settlement
 from embedq.broker.state import Lease, QueueState
 from embedq.errors import EmbedqError, GroupNotFound, StaleLease
 from embedq.message import ErrorInfo

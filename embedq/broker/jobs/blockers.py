@@ -26,8 +26,8 @@ from embedq.broker.limits.options import (
 from embedq.broker.limits.quota_status import stored_quotas
 from embedq.broker.limits.quotas import window_name
 from embedq.broker.limits.refusals import Refusal, host_refusals, refusals_of, refusing_quota
-from embedq.broker.registry import get_group, get_queue
-from embedq.broker.retries import delaying_leases
+from embedq.broker.queues.registry import get_group, get_queue
+from embedq.broker.settlement.retries import delaying_leases
 from embedq.broker.state import GroupState
 from embedq.storage.ops.debounce import can_supersede
 from embedq.storage.read import blockers as queries, limits as limit_queries

@@ -66,7 +66,7 @@ class JobCleanup:
         while calls := query(
             partial(job_failures.expired_calls, after=after, limit=batching.BATCH_ROWS)
         ):
-            from embedq.broker.redactor import Redactor  # noqa: PLC0415  # slow to import
+            from embedq.broker.redaction.redactor import Redactor  # noqa: PLC0415  # slow to import
 
             rules = [r for r in engine.reader.redaction_rules() if r[0] in {"name", "position"}]
             redactor = Redactor(rules).with_signatures(engine.reader)

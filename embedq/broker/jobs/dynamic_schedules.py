@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Final
 
-from embedq.broker.call_records import current_call
 from embedq.broker.core import Core, ExclusiveCompositeTask
 from embedq.broker.jobs.schedules import (
     Failures,
@@ -21,7 +20,8 @@ from embedq.broker.jobs.schedules import (
     redefine,
 )
 from embedq.broker.jobs.timetable import Tick, Timetable
-from embedq.broker.registry import declare_queue
+from embedq.broker.queues.registry import declare_queue
+from embedq.broker.recovery.call_records import current_call
 from embedq.names import check_key, check_queue_name
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord

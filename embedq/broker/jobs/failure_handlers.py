@@ -15,13 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from embedq.broker.core import Core, StoreOnlyTask
-from embedq.broker.encoding import row_from_draft
 from embedq.broker.jobs.calls import job_name
 from embedq.broker.jobs.declarations import Client, caller
-from embedq.broker.put import RowsPut
-from embedq.headers import decode_headers
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.put import RowsPut
+from embedq.envelope.headers import decode_headers
 from embedq.message import Draft
-from embedq.propagation import HEADER_PREFIX
 from embedq.storage.ops import Transaction
 from embedq.storage.ops.failure_handlers import SaveFailureHandlers
 from embedq.storage.read import jobs as job_queries
@@ -29,6 +28,7 @@ from embedq.storage.read.failure_handlers import EVERY_JOB, FailureHandler, fail
 from embedq.storage.read.jobs import JobRecord
 from embedq.storage.rows import Row
 from embedq.support.locks import new_lock
+from embedq.telemetry.propagation import HEADER_PREFIX
 
 #: The chain as a JSON list.
 CHAIN_HEADER: Final = "embedq-failure-chain"

@@ -9,14 +9,14 @@ from __future__ import annotations
 import logging
 
 from embedq.broker.core import Core
-from embedq.broker.debounce import recheck_blocked
 from embedq.broker.jobs.tasks import FencedTask
-from embedq.broker.registry import get_group, get_queue
+from embedq.broker.puts.debounce import recheck_blocked
+from embedq.broker.queues.registry import get_group, get_queue
 from embedq.names import BATCH_QUEUE
 from embedq.storage.ops.debounce import UnlinkCall, precedes
 from embedq.storage.read.jobs import JOB_GROUP, get_job, predecessors
 from embedq.storage.read.workflows import child_seqs
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 
 
 def report_wait(engine: Core, queue: str, seq: int, token: int, awaited: int) -> None:

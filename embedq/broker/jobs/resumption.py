@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.run_now import run_now
-from embedq.broker.purge import PurgeTask
-from embedq.broker.ready import Entry
+from embedq.broker.maintenance.purge import PurgeTask
 from embedq.broker.state import QueueState
 from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import ExpireWaits, ForgetCancellations, Op, SaveCancellation

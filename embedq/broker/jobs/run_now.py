@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Final
 
-from embedq.broker.call_records import commit_recorded, current_call
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import Core
-from embedq.broker.ready import Entry
+from embedq.broker.recovery.call_records import commit_recorded, current_call
 from embedq.broker.state import GroupState, QueueState
 from embedq.storage.ops import MakeDue, Op
 from embedq.storage.ops.workflows import EndBackoffs

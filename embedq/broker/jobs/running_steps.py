@@ -9,7 +9,7 @@ import msgspec
 
 from embedq.broker.core import Core
 from embedq.broker.state import Lease
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops.timeline import SaveInterruptedSteps
 from embedq.storage.read.jobs import JOB_GROUP

@@ -14,11 +14,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from embedq.broker.call_records import Record, commit_recorded, current_call
 from embedq.broker.core import Core
 from embedq.broker.jobs.bounds import UNBOUNDED, split_bounds
-from embedq.broker.put import BoundedPut, PutRequest, queue_full
-from embedq.broker.registry import declare_queue
+from embedq.broker.puts.put import BoundedPut, PutRequest, queue_full
+from embedq.broker.queues.registry import declare_queue
+from embedq.broker.recovery.call_records import Record, commit_recorded, current_call
 from embedq.errors import (
     EmbedqError,
     InvalidOption,

@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 
-from embedq.broker.call_records import commit_once
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.suspension import check_signal
+from embedq.broker.recovery.call_records import commit_once
 from embedq.storage.ops import Op, SaveSignal, Transaction
 from embedq.storage.ops.messages import DEDUP_FIND, DEDUP_SET
 from embedq.storage.ops.workflows import SignalOutcome

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import msgspec
 
 from embedq.clock import from_ms
-from embedq.headers import decode_headers, without_credentials
-from embedq.ids import OUTBOX_ID_HEADER, MessageIds
+from embedq.envelope.headers import decode_headers, without_credentials
+from embedq.envelope.ids import OUTBOX_ID_HEADER, MessageIds
 from embedq.message import ErrorInfo, for_display
 from embedq.storage.read.jobs import FINAL_STATES, JobProgress, JobRecord, JobState
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
@@ -19,12 +19,12 @@ from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 
 if TYPE_CHECKING:
-    from embedq.broker import crash_reports
+    from embedq.broker.recovery import crash_reports
     from embedq.support import child_errors, stored_result
 else:
     child_errors = lazy_module("embedq.support.child_errors", globals())
     stored_result = lazy_module("embedq.support.stored_result", globals())
-    crash_reports = lazy_module("embedq.broker.crash_reports", globals())
+    crash_reports = lazy_module("embedq.broker.recovery.crash_reports", globals())
 
 
 class StepStatus(Serializable, msgspec.Struct, frozen=True):

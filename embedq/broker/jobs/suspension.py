@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from embedq.broker.core import CompositeTask, Core
 from embedq.broker.dead_letters import RedriveTask
-from embedq.broker.encoding import body_too_large, row_from_draft
 from embedq.broker.jobs.tasks import commit_fenced, stale_attempt
 from embedq.broker.limits.limiter import Limiter
-from embedq.broker.put import RowsPut
-from embedq.broker.registry import get_group, get_queue
-from embedq.broker.retries import delays_others
+from embedq.broker.puts.encoding import body_too_large, row_from_draft
+from embedq.broker.puts.put import RowsPut
+from embedq.broker.queues.registry import get_group, get_queue
+from embedq.broker.settlement.retries import delays_others
 from embedq.broker.state import GroupState, Lease, QueueState, WaitingRun
 from embedq.errors import InvalidOption, LimitExceeded
 from embedq.limits import Limits

@@ -10,8 +10,8 @@ from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.resumption import can_compensate, run_due
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.jobs.still_running import still_running
-from embedq.broker.purge import PurgeTask
-from embedq.broker.registry import get_group, get_queue
+from embedq.broker.maintenance.purge import PurgeTask
+from embedq.broker.queues.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StaleLease
 from embedq.names import BATCH_QUEUE

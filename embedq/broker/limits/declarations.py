@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from embedq.broker.call_records import commit_recorded
+from embedq.broker.claims.ready import FRESH, Entry
+from embedq.broker.claims.refill import rebuild_index, recover_counted_leases
 from embedq.broker.core import Core
 from embedq.broker.limits.fair import FairLimiter
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import DeliveryLimit, QuotaValues, RateDelays, parse_values
 from embedq.broker.limits.quota_changes import ChangeQuota, quota_users
-from embedq.broker.ready import FRESH, Entry
-from embedq.broker.refill import rebuild_index, recover_counted_leases
+from embedq.broker.recovery.call_records import commit_recorded
 from embedq.broker.state import GroupState
 from embedq.errors import InvalidOption
 from embedq.storage.ops import Op, SaveLimits

@@ -10,6 +10,7 @@ from itertools import count
 from random import Random
 from typing import Final
 
+from embedq.broker.claims.ready import Entry
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.limits.scope import (
@@ -21,7 +22,6 @@ from embedq.broker.limits.scope import (
     SharedTurnScope,
     Turns,
 )
-from embedq.broker.ready import Entry
 
 #: Messages that one claim examines before it releases the writer lock.
 _FAIR_SCAN_BATCH: Final = 2048

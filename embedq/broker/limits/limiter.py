@@ -26,6 +26,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from embedq.broker.claims.ready import FRESH, Entry, Timeline, WaitingClaim
+from embedq.broker.claims.refill import recover_counted_leases, recover_leases
 from embedq.broker.core import Core
 from embedq.broker.limits.meter import Demand, Meter
 from embedq.broker.limits.options import (
@@ -42,9 +44,7 @@ from embedq.broker.limits.scope import (
     Scope,
     rank_of,
 )
-from embedq.broker.ready import FRESH, Entry, Timeline, WaitingClaim
-from embedq.broker.refill import recover_counted_leases, recover_leases
-from embedq.broker.retries import limit_claim, next_suspect
+from embedq.broker.settlement.retries import limit_claim, next_suspect
 from embedq.broker.state import GroupState, Lease
 from embedq.clock import SystemClock, to_ms
 from embedq.storage import tail

@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core
 from embedq.broker.limits.limiter import Limiter
 from embedq.broker.limits.options import QuotaValues, check_quota_fields, parse_values
 from embedq.broker.limits.quotas import QuotaState, hold_name
+from embedq.broker.recovery.call_records import commit_recorded
 from embedq.clock import to_ms
 from embedq.errors import invalid_value
 from embedq.limits import LIMITS

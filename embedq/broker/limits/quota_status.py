@@ -10,13 +10,13 @@ from typing import Any
 
 import msgspec
 
+from embedq.broker.claims.refill import recover_counted_leases
 from embedq.broker.core import Core
 from embedq.broker.limits.limiter import Limiter, reload_usage
 from embedq.broker.limits.meter import Meter
 from embedq.broker.limits.options import DeliveryLimit, LimitValues, QuotaValues, decode_limits
 from embedq.broker.limits.quota_changes import quota_users
 from embedq.broker.limits.quotas import Quotas, QuotaState
-from embedq.broker.refill import recover_counted_leases
 from embedq.clock import from_ms, to_ms
 from embedq.storage.database import Connection
 from embedq.storage.read.limits import stored_limits_by_queue

@@ -10,10 +10,10 @@ from collections.abc import Collection, Iterator
 from random import Random
 from typing import Final
 
+from embedq.broker.claims.ready import FRESH, PRIORITY_LEVELS
 from embedq.broker.limits.gate import Gate, GateOwner
 from embedq.broker.limits.meter import Meter
 from embedq.broker.limits.options import DeliveryLimit
-from embedq.broker.ready import FRESH, PRIORITY_LEVELS
 
 _SEQ_BITS: Final = 64
 SEQ_MASK: Final = (1 << _SEQ_BITS) - 1

@@ -9,16 +9,16 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from embedq.broker.call_records import commit_once
+from embedq.broker.claims.refill import discard_messages, recover_leases
 from embedq.broker.core import Core, NamedGroup, StoreOnlyTask, emit_message_event
-from embedq.broker.failure_log import is_logging, job_of_message, log_expiry
-from embedq.broker.refill import discard_messages, recover_leases
+from embedq.broker.monitoring.failure_log import is_logging, job_of_message, log_expiry
+from embedq.broker.recovery.call_records import commit_once
 from embedq.broker.state import GroupState, QueueState
-from embedq.lifecycle import Reason
+from embedq.envelope.lifecycle import Reason
 from embedq.storage.ops import Expire, ExpireWithoutGroup, Op, SetExpiry
 from embedq.storage.read import expiry, ranges
 from embedq.storage.writer import Task
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 
 EXPIRED_DETAIL: Final = "its time to live expired"
 #: Expiry adds no more dead letters to a queue without groups, which may never be consumed.

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from embedq.broker.claims.scan_starts import advance_scan_start
 from embedq.broker.core import Core
-from embedq.broker.scan_starts import advance_scan_start
 from embedq.broker.state import GAP_MIN, GAPS_MAX, QueueState
 from embedq.storage.read import ranges
 

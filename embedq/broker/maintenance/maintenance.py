@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Final
 from embedq.broker import batching
 from embedq.broker.batching import Batches, Cleanup, CleanupState, delete_rows, run_batches
 from embedq.broker.core import Core, ExclusiveOpsTask
-from embedq.broker.debounce import recheck_blocked
-from embedq.broker.expiry import ExpiryScanner
-from embedq.broker.gaps import GapScanner, gaps_to_save
-from embedq.broker.group_removal import clean_up_groups, delete_deliveries
-from embedq.broker.interruptions import Interruptions
 from embedq.broker.jobs.cleanup import JobCleanup
 from embedq.broker.jobs.resumption import run_due_batch
-from embedq.broker.offsets import enforce_max_hold, expire_read_messages
-from embedq.broker.purge import collect_settled
-from embedq.broker.retries import expire_leases
-from embedq.broker.staging import sweep_staged
+from embedq.broker.maintenance.expiry import ExpiryScanner
+from embedq.broker.maintenance.gaps import GapScanner, gaps_to_save
+from embedq.broker.maintenance.purge import collect_settled
+from embedq.broker.puts.debounce import recheck_blocked
+from embedq.broker.puts.staging import sweep_staged
+from embedq.broker.queues.group_removal import clean_up_groups, delete_deliveries
+from embedq.broker.queues.offsets import enforce_max_hold, expire_read_messages
+from embedq.broker.recovery.interruptions import Interruptions
+from embedq.broker.settlement.retries import expire_leases
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import EmbedqError, StorageError, StoreCorrupt, StoreFailed
 from embedq.names import BATCH_QUEUE

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from embedq.broker.batching import Batches, run_batches, seq_ranges
-from embedq.broker.call_records import current_call, with_record
+from embedq.broker.claims.refill import advance_key, discard_messages, rebuild_index
 from embedq.broker.core import (
     CompositeTask,
     Core,
@@ -17,13 +17,13 @@ from embedq.broker.core import (
     RemoveSettledTask,
 )
 from embedq.broker.dispositions import ACK, Rejected
-from embedq.broker.offsets import advance_offset
-from embedq.broker.refill import advance_key, discard_messages, rebuild_index
-from embedq.broker.settle import SettleByIdTask
+from embedq.broker.queues.offsets import advance_offset
+from embedq.broker.recovery.call_records import current_call, with_record
+from embedq.broker.settlement.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
-from embedq.headers import decode_headers
-from embedq.ids import SEQ_MAX
-from embedq.lifecycle import Reason
+from embedq.envelope.headers import decode_headers
+from embedq.envelope.ids import SEQ_MAX
+from embedq.envelope.lifecycle import Reason
 from embedq.storage.ops import Cancel, Op, PruneSettled
 from embedq.storage.rows import REDRIVEN_FROM, Stored
 from embedq.storage.writer import Task

@@ -7,7 +7,7 @@ from itertools import groupby
 
 import msgspec
 
-from embedq.lifecycle import FINAL, Outcome
+from embedq.envelope.lifecycle import FINAL, Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.rows import EXCLUDED, SUSPENDED, DeliveryRow
 

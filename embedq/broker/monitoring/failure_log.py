@@ -7,14 +7,14 @@ from collections.abc import Mapping
 
 from embedq.broker.core import Core, NamedGroup
 from embedq.broker.jobs.calls import job_name
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.broker.state import GroupState
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import EmbedqError
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.storage.ops import MoveToDead
 from embedq.storage.read import queries
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 
 _log = logging.getLogger("embedq")
 

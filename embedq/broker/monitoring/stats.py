@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import force_setattr
 
+from embedq.broker.claims.prefetched import GroupCounts
 from embedq.broker.core import Core
-from embedq.broker.prefetched import GroupCounts
-from embedq.broker.put import queue_length
+from embedq.broker.puts.put import queue_length
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import StoreCorrupt, StoreFailed
 from embedq.names import SETTINGS_QUEUES, is_stream_queue

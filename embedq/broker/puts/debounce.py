@@ -18,16 +18,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from embedq.broker.acks import ReleaseUnstartedTask
 from embedq.broker.batching import Batches
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import Core
 from embedq.broker.dispositions import Rejected
-from embedq.broker.purge import CancelTask
-from embedq.broker.ready import Entry
-from embedq.broker.settle import SettleByIdTask
+from embedq.broker.maintenance.purge import CancelTask
+from embedq.broker.settlement.acks import ReleaseUnstartedTask
+from embedq.broker.settlement.settle import SettleByIdTask
 from embedq.broker.state import GroupState, Lease, QueueState
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import UnknownMessage
-from embedq.lifecycle import Reason
 from embedq.storage.ops import Op, PutRows
 from embedq.storage.ops.debounce import can_supersede, consecutive_failures
 from embedq.storage.ops.jobs import Supersede
@@ -39,7 +39,7 @@ from embedq.storage.read.jobs import (
     unique_keys,
 )
 from embedq.storage.writer import Task
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 
 
 def is_leased(queue: QueueState, seq: int) -> bool:

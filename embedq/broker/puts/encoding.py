@@ -8,8 +8,8 @@ from zlib import crc32
 
 import msgspec
 
+from embedq.envelope.headers import counted_header_bytes
 from embedq.errors import LimitExceeded, invalid_value
-from embedq.headers import counted_header_bytes
 from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft
 from embedq.storage.rows import Row

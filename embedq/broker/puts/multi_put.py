@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from embedq.broker.claim import abandon_wait
+from embedq.broker.claims.claim import abandon_wait
 from embedq.broker.core import Core
-from embedq.broker.encoding import check_batch, check_drafts, row_from_draft
-from embedq.broker.put import BoundedPut, DropOldestPut, PutRequest, queue_full
+from embedq.broker.puts.encoding import check_batch, check_drafts, row_from_draft
+from embedq.broker.puts.put import BoundedPut, DropOldestPut, PutRequest, queue_full
 from embedq.broker.state import QueueState, Waiter
 from embedq.errors import InvalidOption
 from embedq.message import Draft

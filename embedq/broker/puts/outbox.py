@@ -15,9 +15,15 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from embedq.broker.core import Core
-from embedq.broker.encoding import row_from_draft
 from embedq.broker.jobs.calls import job_name
-from embedq.broker.put import BoundedPut, DropOldestPut, PlainPut, excess_length, needs_recount
+from embedq.broker.puts.encoding import row_from_draft
+from embedq.broker.puts.put import (
+    BoundedPut,
+    DropOldestPut,
+    PlainPut,
+    excess_length,
+    needs_recount,
+)
 from embedq.broker.state import QueueState
 from embedq.message import Draft
 from embedq.storage.ops import Op, PutPlain

@@ -13,13 +13,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import repeat
 
-from embedq.broker import debounce
-from embedq.broker.claim import abandon_wait, wait_until
+from embedq.broker.claims.claim import abandon_wait, wait_until
+from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES, count_fitting
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import HANDLER_OF, Core
-from embedq.broker.encoding import row_from_draft
-from embedq.broker.large_bodies import LARGE_BODY_BYTES, count_fitting
-from embedq.broker.purge import DropOldestTask
-from embedq.broker.ready import Entry
+from embedq.broker.maintenance.purge import DropOldestTask
+from embedq.broker.puts import debounce
+from embedq.broker.puts.encoding import row_from_draft
 from embedq.broker.state import ClaimOptions, GroupState, Lease, QueueState, Waiter
 from embedq.errors import QueueFull
 from embedq.message import Draft, Receipt
@@ -588,7 +588,7 @@ def run_put(request: PutRequest) -> list[Receipt]:
             if request.is_stored(task):
                 return task.receipts()
             if task.enqueued:  # after a timeout, try once more without waiting
-                from embedq.broker import stalls  # noqa: PLC0415  # lazy import
+                from embedq.broker.waiting import stalls  # noqa: PLC0415  # lazy import
 
                 waiters, woken = request.queue.blocked_puts, False
                 while not (woken or warned) and request.remaining > stalls.WARN_AFTER_S:

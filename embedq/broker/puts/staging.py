@@ -16,11 +16,11 @@ import msgspec
 
 from embedq.broker import batching
 from embedq.broker.batching import Batches, run_batches
-from embedq.broker.call_records import commit_once, current_call
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
-from embedq.broker.encoding import Named, check_batch, checksum
-from embedq.broker.purge import DropOldestTask
-from embedq.broker.put import check_fits, excess_length, needs_recount, queue_full
+from embedq.broker.maintenance.purge import DropOldestTask
+from embedq.broker.puts.encoding import Named, check_batch, checksum
+from embedq.broker.puts.put import check_fits, excess_length, needs_recount, queue_full
+from embedq.broker.recovery.call_records import commit_once, current_call
 from embedq.broker.state import QueueState
 from embedq.errors import (
     EmbedqError,

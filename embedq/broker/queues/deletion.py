@@ -8,9 +8,9 @@ from contextlib import suppress
 from embedq.broker.batching import Batches, delete_rows, run_batches
 from embedq.broker.core import Core, Progress, StoreOnlyTask
 from embedq.broker.dead_letters import DeadLetterFilter, purge_dead_letters
-from embedq.broker.group_removal import detach_group
 from embedq.broker.jobs.cleanup import delete_all_orphans, delete_finished_jobs
-from embedq.broker.purge import purge_queue
+from embedq.broker.maintenance.purge import purge_queue
+from embedq.broker.queues.group_removal import detach_group
 from embedq.broker.state import QueueState
 from embedq.errors import EmbedqError
 from embedq.policy import QueuePolicy

@@ -7,15 +7,15 @@ from functools import partial
 
 from embedq.broker import batching
 from embedq.broker.batching import Batches, delete_rows, run_batches
-from embedq.broker.call_records import commit_recorded
+from embedq.broker.claims.ready import ReadyIndex
 from embedq.broker.core import Core, ExclusiveCompositeTask, StoreOnlyTask
 from embedq.broker.dispositions import Rejected
-from embedq.broker.purge import PURGE_BATCH, collect_settled
-from embedq.broker.ready import ReadyIndex
-from embedq.broker.registry import is_consumed
-from embedq.broker.settle import SettleByIdTask
+from embedq.broker.maintenance.purge import PURGE_BATCH, collect_settled
+from embedq.broker.queues.registry import is_consumed
+from embedq.broker.recovery.call_records import commit_recorded
+from embedq.broker.settlement.settle import SettleByIdTask
 from embedq.broker.state import GroupState, GroupUse, QueueState
-from embedq.lifecycle import Reason
+from embedq.envelope.lifecycle import Reason
 from embedq.storage.ops import Op, RemoveGroup
 from embedq.storage.ops.bulk import GROUP_USAGE
 from embedq.storage.ops.groups import (

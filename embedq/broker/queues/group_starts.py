@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.core import Core
 from embedq.broker.monitoring.stats import ensure_exact_counts
-from embedq.broker.offsets import SeekTask
-from embedq.broker.refill import rebuild_index
-from embedq.broker.registry import DeclareGroupTask, ensure_group, find_group, is_consumed
+from embedq.broker.queues.offsets import SeekTask
+from embedq.broker.queues.registry import DeclareGroupTask, ensure_group, find_group, is_consumed
 from embedq.broker.state import GroupState, GroupUse, QueueState
 from embedq.names import check_group_name
 from embedq.storage.ops import Op, Rewind, SaveState

@@ -12,16 +12,22 @@ from itertools import chain
 from typing import Final
 
 from embedq.broker.batching import Batches, run_batches, seq_ranges
-from embedq.broker.call_records import commit_recorded, with_record
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.core import Core, RemoveSettledTask
-from embedq.broker.refill import rebuild_index
-from embedq.broker.registry import DeclareGroupTask, check_start, find_group, get_group, get_queue
+from embedq.broker.queues.registry import (
+    DeclareGroupTask,
+    check_start,
+    find_group,
+    get_group,
+    get_queue,
+)
+from embedq.broker.recovery.call_records import commit_recorded, with_record
 from embedq.broker.state import GroupState, QueueState
 from embedq.errors import InvalidOption, MessagesGone, invalid_value
 from embedq.names import check_group_name
 from embedq.storage.ops import AdvanceOffset, MarkOffsetGroup, Op, PruneScanned, Rewind
 from embedq.storage.writer import Task
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 
 UNSETTLED_HINT: Final = (
     "a Spark stream without the option `group` reads messages but does not settle them; give the "

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from embedq.broker.call_records import commit_recorded, current_call
 from embedq.broker.core import Core
-from embedq.broker.registry import declare_queue, register_queue
+from embedq.broker.queues.registry import declare_queue, register_queue
+from embedq.broker.recovery.call_records import commit_recorded, current_call
 from embedq.broker.state import QueueState
 from embedq.errors import InvalidOption, StoreFull
 from embedq.policy import QueueDefaults

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from embedq.broker.call_records import commit_recorded
 from embedq.broker.core import Core, ExclusiveOpsTask, StoreOnlyTask
+from embedq.broker.recovery.call_records import commit_recorded
 from embedq.broker.state import GroupState, GroupUse, QueueState
 from embedq.errors import (
     GroupNotFound,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from embedq.broker.core import Core
-from embedq.broker.redaction import encode_error
+from embedq.broker.redaction.redaction import encode_error
 from embedq.message import ErrorInfo
 from embedq.platform.signals import signal_name
 from embedq.storage.disk.crashlog import (

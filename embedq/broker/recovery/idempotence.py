@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from typing import Any, Final
 from zlib import crc32
 
-from embedq.broker.call_records import Record
 from embedq.broker.core import Core
-from embedq.broker.encoding import check_batch
-from embedq.broker.put import PlainPut, RowsPut
+from embedq.broker.puts.encoding import check_batch
+from embedq.broker.puts.put import PlainPut, RowsPut
+from embedq.broker.recovery.call_records import Record
 from embedq.broker.state import QueueState
 from embedq.clock import SystemClock
 from embedq.storage.ops import (

@@ -18,15 +18,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from embedq.broker.claims.refill import rebuild_index, recover_leases
 from embedq.broker.core import Core, ExclusiveOpsTask, emit_message_event
-from embedq.broker.crash_reports import crash_summary, describe_crash
-from embedq.broker.failure_log import log_crash
-from embedq.broker.lease_recovery import has_start_marker, left_open, open_delivery_outcome
-from embedq.broker.redaction import Redact, encode_error
-from embedq.broker.refill import rebuild_index, recover_leases
+from embedq.broker.monitoring.failure_log import log_crash
+from embedq.broker.recovery.crash_reports import crash_summary, describe_crash
+from embedq.broker.recovery.lease_recovery import (
+    has_start_marker,
+    left_open,
+    open_delivery_outcome,
+)
+from embedq.broker.redaction.redaction import Redact, encode_error
 from embedq.broker.state import GroupState
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import EmbedqError
-from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.ops import Fail, Op, Release

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from embedq.broker.claims.leases import RecoveredLease, RecoveredLeases, is_unique_counter
+from embedq.broker.claims.ready import Entry
 from embedq.broker.core import Core
-from embedq.broker.leases import RecoveredLease, RecoveredLeases, is_unique_counter
-from embedq.broker.ready import Entry
 from embedq.broker.state import GroupState, Lease, LivenessCheck
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.storage.ops import Op, Reissue
 from embedq.storage.read import journal, ranges
 from embedq.storage.read.jobs import JOB_GROUP

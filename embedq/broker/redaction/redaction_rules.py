@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final
 
-from embedq.broker.redaction import HIDDEN, Patterns, Redact
+from embedq.broker.redaction.redaction import HIDDEN, Patterns, Redact
 
 Rule = tuple[str, str]
 

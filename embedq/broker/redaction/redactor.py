@@ -17,10 +17,10 @@ from urllib.parse import quote, quote_plus
 import msgspec
 from msgspec.structs import replace
 
-from embedq.broker.redaction import HIDDEN, Patterns, Redact, safe_redactor
-from embedq.broker.redaction_rules import Literals, Rule, parse_position, position_rules
+from embedq.broker.redaction.redaction import HIDDEN, Patterns, Redact, safe_redactor
+from embedq.broker.redaction.redaction_rules import Literals, Rule, parse_position, position_rules
+from embedq.envelope.headers import decode_headers, without_credentials
 from embedq.errors import InvalidOption
-from embedq.headers import decode_headers, without_credentials
 from embedq.message import DeadLetter, ErrorInfo
 from embedq.storage.read.job_failures import redacted_names
 from embedq.storage.read.jobs import JobRecord, ScheduleRecord

@@ -10,15 +10,15 @@ from zlib import crc32
 
 import msgspec
 
+from embedq.broker.claims.prefetched import load_times
+from embedq.broker.claims.refill import admit, advance_key
 from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
-from embedq.broker.encoding import truncate_text
-from embedq.broker.prefetched import load_times
-from embedq.broker.redaction import safe_redactor
-from embedq.broker.refill import admit, advance_key
+from embedq.broker.puts.encoding import truncate_text
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.broker.state import NO_TIMES, GroupState, Lease
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.storage.ops import (
     Ack as AckOp,
     MoveToDead,

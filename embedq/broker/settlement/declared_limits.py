@@ -8,10 +8,10 @@ from typing import Protocol
 
 import msgspec
 
-from embedq.broker.attempt_limits import JobLimits, LimitsRecord
+from embedq.broker.settlement.attempt_limits import JobLimits, LimitsRecord
 from embedq.broker.state import GroupState
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import StorageError
-from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql
 from embedq.storage.ops.groups import SaveAttemptLimits
 from embedq.storage.store import Store

@@ -24,14 +24,14 @@ from embedq.broker.dispositions import (
     parse_disposition,
     release_for,
 )
-from embedq.broker.encoding import checked_text
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.puts.encoding import checked_text
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.broker.state import Lease
-from embedq.broker.store_waits import StoreWaits
+from embedq.broker.waiting.store_waits import StoreWaits
 from embedq.clock import from_ms, parse_duration
 from embedq.decisions import DeliveryOutcome, Reject, Retry, Snooze
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidOption, StaleLease, invalid_value, short_repr
-from embedq.lifecycle import Reason
 from embedq.limits import LIMITS, Limits, delay_limit_hint, raised_only
 from embedq.message import ErrorInfo, error_parts
 from embedq.payload import content_type, decode

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import msgspec
 
 from embedq.broker.core import Core, ExclusiveCompositeTask, StoreOnlyTask
-from embedq.broker.encoding import body_too_large, check_batch, row_from_draft, truncate_text
-from embedq.broker.put import BoundedPut, RowsPut, needs_recount, queue_full
-from embedq.broker.registry import ensure_group, get_queue
+from embedq.broker.puts.encoding import body_too_large, check_batch, row_from_draft, truncate_text
+from embedq.broker.puts.put import BoundedPut, RowsPut, needs_recount, queue_full
+from embedq.broker.queues.registry import ensure_group, get_queue
 from embedq.broker.state import GroupUse, QueueState
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import AttemptRecord, Draft, ErrorInfo
 from embedq.storage.ops import AddDeadLetters, NewDeadLetter, Op
 from embedq.storage.ops.imported_journals import AddJournals, NewFamily, NewJournal

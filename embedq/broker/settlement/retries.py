@@ -11,22 +11,22 @@ from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from embedq.broker import batching
-from embedq.broker.acks import SettleTask, reload_key, requeue_at_tail, tail_op
+from embedq.broker.claims.leases import leases_by_group
+from embedq.broker.claims.ready import Entry
+from embedq.broker.claims.refill import recover_leases
 from embedq.broker.core import Core, emit_message_event
-from embedq.broker.crash_reports import crash_summary
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import NOT_REPEATED
-from embedq.broker.failure_log import log_crash
-from embedq.broker.leases import leases_by_group
-from embedq.broker.ready import Entry
-from embedq.broker.redaction import encode_error
-from embedq.broker.refill import recover_leases
+from embedq.broker.monitoring.failure_log import log_crash
+from embedq.broker.recovery.crash_reports import crash_summary
+from embedq.broker.redaction.redaction import encode_error
+from embedq.broker.settlement.acks import SettleTask, reload_key, requeue_at_tail, tail_op
 from embedq.broker.state import GroupState, Lease
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
 from embedq.storage.ops import Fail, MoveToDead, Op, ToTail
 from embedq.storage.read.sessions import parent_or_self
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.log_entries import LogEntry
 
 #: The longest time for which the isolation of suspects makes other messages wait for one lease.
 MAX_DELAY_S: Final = 3600.0

@@ -4,18 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from embedq.broker.acks import (
-    AckTask,
-    AckWithResultsTask,
-    DelayedReleaseTask,
-    RejectTask,
-    ReleaseTask,
-    ReleaseToTailTask,
-    ReleaseUnstartedTask,
-    SettleTask,
-)
+from embedq.broker.claims.refill import advance_key
 from embedq.broker.core import CompositeTask, Core
-from embedq.broker.crash_reports import host_crash_error
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import (
     ACK,
@@ -28,14 +18,24 @@ from embedq.broker.dispositions import (
     Snoozed,
     without_repeat,
 )
-from embedq.broker.encoding import truncate_text
-from embedq.broker.lease_recovery import open_delivery_outcome
-from embedq.broker.redaction import encode_error, redact_error, safe_redactor
-from embedq.broker.refill import advance_key
-from embedq.broker.retries import CrashTask, NackTask
+from embedq.broker.puts.encoding import truncate_text
+from embedq.broker.recovery.crash_reports import host_crash_error
+from embedq.broker.recovery.lease_recovery import open_delivery_outcome
+from embedq.broker.redaction.redaction import encode_error, redact_error, safe_redactor
+from embedq.broker.settlement.acks import (
+    AckTask,
+    AckWithResultsTask,
+    DelayedReleaseTask,
+    RejectTask,
+    ReleaseTask,
+    ReleaseToTailTask,
+    ReleaseUnstartedTask,
+    SettleTask,
+)
+from embedq.broker.settlement.retries import CrashTask, NackTask
 from embedq.broker.state import GroupState, Lease
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import UnknownMessage
-from embedq.lifecycle import Outcome
 from embedq.storage.ops import Ack as AckOp, MoveToDead, Op, Redelivery, Start
 from embedq.storage.writer import Task
 

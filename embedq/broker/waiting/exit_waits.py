@@ -15,7 +15,7 @@ from embedq.platform.processes import host_name
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.broker.idle import Backlog
+    from embedq.broker.waiting.idle import Backlog
     from embedq.storage.read.jobs import JobRecord
 
 #: The names of a queue and of one of its groups.

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from embedq.broker.claims.ready import Timeline
+from embedq.broker.claims.refill import rebuild_index, recover_leases, refill_index
 from embedq.broker.core import Core
 from embedq.broker.jobs.resumption import run_due
 from embedq.broker.monitoring.stats import ensure_exact_counts
-from embedq.broker.ready import Timeline
-from embedq.broker.refill import rebuild_index, recover_leases, refill_index
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.clock import SystemClock
 from embedq.errors import GroupNotFound, copy_error

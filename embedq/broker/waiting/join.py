@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.idle import IdleState, Target
+from embedq.broker.waiting.idle import IdleState, Target
 from embedq.clock import SystemClock
 
 #: The host responds as soon as the targets are idle. This limit on one request bounds how long an

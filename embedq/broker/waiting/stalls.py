@@ -51,7 +51,7 @@ def check_put(backend: _Backend, queues: Sequence[_Queue]) -> bool:
 
     Raises UsageError instead if the exit of this process is the cause.
     """
-    exit_waits = imported_module("embedq.broker.exit_waits")  # Every start imports it.
+    exit_waits = imported_module("embedq.broker.waiting.exit_waits")  # Every start imports it.
     if exit_waits is not None and exit_waits.applies_to(backend.path):
         for queue in queues:
             exit_waits.check_put(backend, queue.name)

@@ -46,8 +46,8 @@ def config(common: GlobalOptions) -> None:
 
 
 def _settings(common: GlobalOptions) -> list[tuple[str, object, str]]:
-    from embedq.app.settings import resolve  # noqa: PLC0415
-    from embedq.broker.redaction import Patterns  # noqa: PLC0415
+    from embedq.broker.redaction.redaction import Patterns  # noqa: PLC0415
+    from embedq.node.settings import resolve  # noqa: PLC0415
 
     try:
         found = database.load_settings(common)

@@ -25,8 +25,8 @@ from embedq.cli.formatting import (
 from embedq.cli.options import GlobalOptions, combine, redaction_options, with_global_options
 from embedq.cli.output import confirm
 from embedq.cli.values import parse_identifier, parse_period
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidOption, UnknownMessage
-from embedq.lifecycle import Reason
 from embedq.payload import content_type
 from embedq.support.humanize import elapsed
 from embedq.support.printable import escape_controls

@@ -42,8 +42,8 @@ from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
 from embedq.support.fork import on_fork
 from embedq.support.printable import escape_controls
-from embedq.workers.console_log import ConsoleHandler
-from embedq.workers.reload import SourceTree, SourceWatcher
+from embedq.workers.reporting.console_log import ConsoleHandler
+from embedq.workers.watching.reload import SourceTree, SourceWatcher
 
 #: Python runs signal handlers only when the main thread wakes up.
 _WAKE_S: Final = 0.2

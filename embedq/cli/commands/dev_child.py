@@ -25,12 +25,12 @@ from embedq.net.shared_sockets import borrow_sockets
 from embedq.platform.pipes import has_input, inherited_descriptor
 from embedq.platform.signals import leave_interrupts_to_parent, signal_main_thread
 from embedq.platform.sockets import inherited_socket
-from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import with_password
 from embedq.support.locks import new_lock
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions
-from embedq.workers.debugger import pause_timeouts_in_debugger
+from embedq.telemetry.command_output import flush_printed_lines, keep_loggers_enabled
+from embedq.workers.calling.debugger import pause_timeouts_in_debugger
 from embedq.workers.manager import ConsumerManager
+from embedq.workers.reporting.console_log import ConsoleHandler, ConsoleOptions
 
 #: How long handlers may take to finish before a reload.
 GRACE_S: Final = 2.0

@@ -19,7 +19,7 @@ from embedq.access.observer import observe_host
 from embedq.access.status_reader import open_reader
 from embedq.access.view import StoreView
 from embedq.broker.monitoring.outbox_problems import outbox_problems
-from embedq.broker.offsets import UNSETTLED_HINT, describe_unsettled
+from embedq.broker.queues.offsets import UNSETTLED_HINT, describe_unsettled
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.commands.doctor_streams import check_streams

@@ -30,8 +30,8 @@ from embedq.cli.put_options import (
 )
 from embedq.cli.spool import Spool
 from embedq.cli.values import UserPath
+from embedq.envelope.headers import counted_header_bytes
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, short_repr
-from embedq.headers import counted_header_bytes
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.limits import LIMITS
 from embedq.names import check_key, check_queue_name

@@ -21,7 +21,7 @@ from embedq.access.records import ATTEMPT_MASK, StoredQueue
 from embedq.access.view import StoreView
 from embedq.broker.backend import QueueHandle
 from embedq.broker.dead_letters import period_ms
-from embedq.broker.redactor import Redactor
+from embedq.broker.redaction.redactor import Redactor
 from embedq.cli import database, output
 from embedq.cli.export_input import needs_apostrophe
 from embedq.cli.export_output import Item, RecordBuilder, error_fields
@@ -29,8 +29,8 @@ from embedq.cli.formatting import iso, pluralize
 from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.values import UserPath, parse_period
 from embedq.clock import SystemClock
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidOption
-from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.platform.files import open_descriptor
 from embedq.platform.retry import remove_file, replace_file

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from embedq.access.journals import EMPTY_JOURNAL
-from embedq.broker.imported import Family, ImportedJob, ImportedLetter
+from embedq.broker.settlement.imported import Family, ImportedJob, ImportedLetter
 from embedq.cli import database, output
 from embedq.cli.commands.admin import delete_group_command
 from embedq.cli.export_input import LINE_BYTES, ExportFile

@@ -20,9 +20,9 @@ from embedq.cli.commands.jobs import children_text, progress_text, result_text
 from embedq.cli.job_filters import full_id
 from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.errors import InvalidPayload
-from embedq.jobs.batch_results import shown_job
-from embedq.jobs.failures import job_error
+from embedq.jobs.batches.batch_results import shown_job
 from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.running.failures import job_error
 from embedq.jobs.status import JobStatus, job_status
 from embedq.support.printable import escape_controls
 from embedq.support.stored_result import is_unstored

@@ -39,16 +39,16 @@ from embedq.cli.options import (
     redaction_options,
     with_global_options,
 )
-from embedq.jobs.batch_results import shown_job
+from embedq.jobs.batches.batch_results import shown_job
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
 from embedq.jobs.logs.records import JobLogRecord, displayed_records
 from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, WaitStatus, job_status
+from embedq.serialization.pydantic_dump import without_marks
 from embedq.support.humanize import elapsed
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.printable import escape_controls, log_text
-from embedq.support.pydantic_dump import without_marks
 from embedq.support.stored_result import is_unstored, plain_json
 
 if TYPE_CHECKING:

@@ -30,7 +30,7 @@ _keys_option = click.option(
 
 
 def _key_directory(given: str | None) -> Path:
-    from embedq.app.settings import resolve  # noqa: PLC0415
+    from embedq.node.settings import resolve  # noqa: PLC0415
 
     if given is not None:
         return expand_path(given)

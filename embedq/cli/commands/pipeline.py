@@ -23,9 +23,9 @@ from embedq.cli.formatting import ABSENT, iso, number, pluralize, table, timesta
 from embedq.cli.options import GlobalOptions, combine, db_option, json_option, pass_global_options
 from embedq.cli.output import Steps
 from embedq.cli.values import UserPath, parse_period
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import InvalidOption
 from embedq.ipc.address import is_key_variable
-from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_queue_name
 from embedq.spark import pipelines
 from embedq.support.printable import escape_controls

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from embedq.access.location import locate
-from embedq.app.host_preference import prefer_sidecar
 from embedq.cli import database, output
 from embedq.cli.application import NoApplication, load
 from embedq.cli.exits import restore_sigterm
@@ -23,16 +22,21 @@ from embedq.cli.options import (
 )
 from embedq.cli.output import restore_logging
 from embedq.errors import QueueNotFound
-from embedq.support.command_output import flush_printed_lines
+from embedq.node.host_preference import prefer_sidecar
 from embedq.support.printable import escape_controls
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
-from embedq.workers.options import PROCESSES_MAX
+from embedq.telemetry.command_output import flush_printed_lines
+from embedq.workers.consumer.options import PROCESSES_MAX
+from embedq.workers.reporting.console_log import (
+    ConsoleHandler,
+    ConsoleOptions,
+    name_jobs_in_last_resort,
+)
 from embedq.workers.services import ServiceThread
 
 if TYPE_CHECKING:
     from embedq.app.broker import Broker
+    from embedq.workers.consumer.spec import ConsumerSpec
     from embedq.workers.shutdown import Report
-    from embedq.workers.spec import ConsumerSpec
 
 _HEARTBEAT_S: Final = 1.0
 

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, Final, get_type_hints
 
 from embedq.app.options import QueueOptions
-from embedq.app.settings import check_arguments
 from embedq.cli.options import parse_seconds
 from embedq.cli.values import is_unlimited, parse_attempts
 from embedq.errors import EmbedqError, InvalidOption
 from embedq.net.auth import TokenFile, UsersFile
 from embedq.net.limits import NetLimits
 from embedq.net.tls import TLS
+from embedq.node.settings import check_arguments
 from embedq.support.database_url import is_postgres_url
 from embedq.support.sizes import parse_size
 from embedq.support.textfile import expand_path, parse_file

@@ -29,7 +29,7 @@ from embedq.support.printable import escape_controls
 if TYPE_CHECKING:
     from embedq.access.records import DeliveryRow, GroupCount, OfflineStats, Owner, QueueCount
     from embedq.broker.monitoring.counts_report import CountsReport
-    from embedq.broker.redactor import Redactor
+    from embedq.broker.redaction.redactor import Redactor
 
 _PEEK_LIMIT: Final = 1000
 #: Dead letters by queue name and group name.

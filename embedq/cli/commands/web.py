@@ -91,7 +91,7 @@ def web(
     "Authorization: Bearer" header. Requires starlette, uvicorn, jinja2 and prometheus-client.
     """
     require_extra("uvicorn")
-    from embedq.broker.redaction import Patterns  # noqa: PLC0415
+    from embedq.broker.redaction.redaction import Patterns  # noqa: PLC0415
     from embedq.net.config import is_loopback  # noqa: PLC0415
     from embedq.web import application, security, server, source  # noqa: PLC0415
     from embedq.web.root_path import parse_root_path  # noqa: PLC0415

@@ -4,11 +4,11 @@ from django.apps import AppConfig
 from django.utils.module_loading import autodiscover_modules
 
 from embedq.app.broker import configure_brokers
-from embedq.app.runtime import django_test_directory
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.isolation import watch_test_environment
 from embedq.contrib.django.startup import install_hooks
-from embedq.workers.django_databases import record_real_names
+from embedq.node.runtime import django_test_directory
+from embedq.workers.integrations.django_databases import record_real_names
 
 
 class EmbedqConfig(AppConfig):  # type: ignore[misc]

@@ -3,7 +3,7 @@
 from django.core import checks
 from django.db.backends.signals import connection_created
 
-from embedq.workers.django_databases import is_test_process
+from embedq.workers.integrations.django_databases import is_test_process
 
 
 def watch_test_environment() -> None:

@@ -10,15 +10,15 @@ from django.conf import settings
 from django.utils.autoreload import DJANGO_AUTORELOAD_ENV
 
 from embedq.app.broker import Broker, configure_brokers
-from embedq.app.django_test_run import management_command
-from embedq.app.runtime import django_test_directory
-from embedq.app.settings import TEST_DIRECTORY
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.connections import ConnectionCleanup
 from embedq.contrib.django.isolation import watch_test_environment
+from embedq.node.django_test_run import management_command
+from embedq.node.runtime import django_test_directory
+from embedq.node.settings import TEST_DIRECTORY
 from embedq.support.imports import imported_module, is_importing
-from embedq.workers import django_databases
-from embedq.workers.worker_context import is_worker
+from embedq.workers.child.worker_context import is_worker
+from embedq.workers.integrations import django_databases
 
 _log = logging.getLogger("embedq")
 

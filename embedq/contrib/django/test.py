@@ -5,9 +5,9 @@ from typing import Any
 
 from django.test import runner
 
-from embedq.app.settings import TEST_DIRECTORY
+from embedq.node.settings import TEST_DIRECTORY
 from embedq.testing import temporary_databases
-from embedq.workers import django_databases
+from embedq.workers.integrations import django_databases
 
 
 def _run_subsuite(arguments: object) -> object:

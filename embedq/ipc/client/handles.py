@@ -7,10 +7,10 @@ from typing import Final, cast
 from weakref import WeakSet
 
 from embedq.broker.admin import GroupInfo, QueueInfo
-from embedq.broker.attempt_limits import AttemptLimits
-from embedq.broker.ready import Entry
+from embedq.broker.claims.ready import Entry
+from embedq.broker.settlement.attempt_limits import AttemptLimits
 from embedq.broker.state import NO_TIMES, Lease
-from embedq.ids import MessageIds
+from embedq.envelope.ids import MessageIds
 from embedq.ipc.client.pending_request import PendingRequest
 from embedq.ipc.progress.table import Progress, encode_word
 from embedq.ipc.protocol import REPORTED_SLOT, HeldLease, WireLease

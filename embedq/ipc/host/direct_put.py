@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from embedq.broker.engine import Engine
-from embedq.broker.idempotence import IdempotentPuts, RequestLog
+from embedq.broker.recovery.idempotence import IdempotentPuts, RequestLog
 from embedq.broker.state import QueueState
 from embedq.errors import EmbedqError, HostGone, StoreClosed
 from embedq.ipc import protocol

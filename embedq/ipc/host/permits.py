@@ -14,9 +14,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from embedq.broker.claims.prefetched import MemoryProgress
+from embedq.broker.claims.ready import PRIORITY_LEVELS
 from embedq.broker.dispositions import UNSTARTED
-from embedq.broker.prefetched import MemoryProgress
-from embedq.broker.ready import PRIORITY_LEVELS
 from embedq.broker.state import Lease
 from embedq.clock import SystemClock
 from embedq.ipc import protocol

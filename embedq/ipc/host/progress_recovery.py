@@ -10,17 +10,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from embedq.broker.acks import save_results_op
+from embedq.broker.claims.leases import is_unique_counter
+from embedq.broker.claims.refill import rebuild_index
 from embedq.broker.core import ExclusiveOpsTask
-from embedq.broker.crash_reports import describe_crash
 from embedq.broker.dispositions import AckWithResult
 from embedq.broker.engine import Engine
-from embedq.broker.interruptions import Interruption, by_host
-from embedq.broker.lease_recovery import left_open
-from embedq.broker.leases import is_unique_counter
-from embedq.broker.redaction import Redact, encode_error
-from embedq.broker.refill import rebuild_index
+from embedq.broker.recovery.crash_reports import describe_crash
+from embedq.broker.recovery.interruptions import Interruption, by_host
+from embedq.broker.recovery.lease_recovery import left_open
+from embedq.broker.redaction.redaction import Redact, encode_error
+from embedq.broker.settlement.acks import save_results_op
 from embedq.broker.state import NO_TIMES, GroupState, Times
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
 from embedq.ipc.progress.table import (
@@ -33,7 +34,6 @@ from embedq.ipc.progress.table import (
 )
 from embedq.ipc.progress.times import read_times
 from embedq.ipc.progress.tracker import HOST_TOKEN_PREFIX
-from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import Ack, Fail, Op, Release
 from embedq.storage.ops.prefetch import SetStarted

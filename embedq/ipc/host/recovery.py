@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from embedq.broker.aio import settle_crashed
+from embedq.broker.claims.leases import RecoveredLease, RecoveredLeases
+from embedq.broker.claims.prefetched import outcomes_of
 from embedq.broker.core import BarrierTask, ExclusiveOpsTask
-from embedq.broker.crash_reports import crash_summary, describe_crash
 from embedq.broker.dispositions import (
     ACK,
     RELEASED,
@@ -23,20 +24,19 @@ from embedq.broker.dispositions import (
     timeout_rejection,
 )
 from embedq.broker.engine import Engine
-from embedq.broker.failure_log import log_kill
-from embedq.broker.idempotence import RequestLog
-from embedq.broker.lease_recovery import PresentedLease, ReissueTask, left_open
-from embedq.broker.leases import RecoveredLease, RecoveredLeases
-from embedq.broker.prefetched import outcomes_of
-from embedq.broker.settle import Settlement
+from embedq.broker.monitoring.failure_log import log_kill
+from embedq.broker.recovery.crash_reports import crash_summary, describe_crash
+from embedq.broker.recovery.idempotence import RequestLog
+from embedq.broker.recovery.lease_recovery import PresentedLease, ReissueTask, left_open
+from embedq.broker.settlement.settle import Settlement
 from embedq.broker.state import Lease
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.ipc import protocol, runtime_dir
 from embedq.ipc.host.session import Session, SessionLease
 from embedq.ipc.progress.shared_recalls import remove_recalls, share_recalls
 from embedq.ipc.progress.table import RECORD_SUFFIXES, SUFFIX, Progress, owner_pid
 from embedq.ipc.protocol import KILLED_FOR_TIMEOUT, REPORTED_SLOT, WorkerExit
-from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.ops import CloseSession, OpenSession, StopAwaiting, UnlinkParent
 from embedq.storage.rows import CrashReport, DeliveryRow

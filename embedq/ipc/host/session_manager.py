@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from embedq.broker.core import ExclusiveOpsTask
 from embedq.broker.dispositions import UNSTARTED
 from embedq.broker.engine import Engine
-from embedq.broker.idempotence import RequestLog
+from embedq.broker.recovery.idempotence import RequestLog
 from embedq.broker.state import Lease
 from embedq.errors import EmbedqError
 from embedq.ipc import protocol

@@ -18,10 +18,10 @@ from typing import Final
 
 import msgspec
 
+from embedq.broker.claims.leases import RecoveredLeases
 from embedq.broker.engine import Engine
-from embedq.broker.lease_recovery import PresentedLease, ReissueTask
-from embedq.broker.leases import RecoveredLeases
-from embedq.broker.settle import SettlePairs
+from embedq.broker.recovery.lease_recovery import PresentedLease, ReissueTask
+from embedq.broker.settlement.settle import SettlePairs
 from embedq.errors import EmbedqError
 from embedq.ipc import runtime_dir
 from embedq.ipc.progress.table import OUTCOMES_SUFFIX, SUFFIX, ProgressTable, is_alive

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from embedq.broker.recalls import TABLE_BYTES, Recalls, retired_table
+from embedq.broker.claims.recalls import TABLE_BYTES, Recalls, retired_table
 from embedq.platform.files import NO_FOLLOW, open_descriptor, remove_unless_mapped
 from embedq.platform.retry import remove_file
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from embedq.errors import InvalidOption
-from embedq.jobs.call import CallBatch, JobCall
-from embedq.jobs.host import JobBroker
-from embedq.jobs.unique_keys import is_debounced, with_caller
+from embedq.jobs.declaring.call import CallBatch, JobCall
+from embedq.jobs.declaring.unique_keys import is_debounced, with_caller
+from embedq.jobs.interfaces import JobBroker
 from embedq.jobs.workflows.children import as_children
 from embedq.storage.read.batches import BATCH_JOB, BatchArguments, BatchBody
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec.structs import replace
 
 from embedq.errors import InvalidPayload, JobNotFound
-from embedq.jobs.batch_jobs import batch_body, job_names, scan_jobs
+from embedq.jobs.batches.batch_jobs import batch_body, job_names, scan_jobs
 from embedq.jobs.encoding.results import decode_result
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.names import BATCH_QUEUE
@@ -19,7 +19,7 @@ from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 if TYPE_CHECKING:
     from embedq.access.view import View
-    from embedq.broker.redactor import Redactor
+    from embedq.broker.redaction.redactor import Redactor
 
 
 class _StoredResult(NamedTuple):

@@ -6,9 +6,9 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from embedq.jobs.job import AnyJob, JobOptions
-from embedq.jobs.naming import name_when_run
-from embedq.workers.worker_context import is_worker
+from embedq.jobs.declaring.job import AnyJob, JobOptions
+from embedq.jobs.declaring.naming import name_when_run
+from embedq.workers.child.worker_context import is_worker
 
 _log = logging.getLogger("embedq.jobs")
 

@@ -12,10 +12,10 @@ import msgspec
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
 from embedq.jobs.handle import JobHandle
 from embedq.limits import Limits
-from embedq.propagation import Captured, with_headers
+from embedq.telemetry.propagation import Captured, with_headers
 
 if TYPE_CHECKING:
-    from embedq.jobs.job import AnyJob
+    from embedq.jobs.declaring.job import AnyJob
     from embedq.jobs.registry import Jobs
 else:
 

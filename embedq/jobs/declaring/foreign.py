@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from embedq.jobs.job import AnyJob, Job
+from embedq.jobs.declaring.job import AnyJob, Job
 
 
 def job_of(task: Any) -> AnyJob | None:  # noqa: ANN401

@@ -36,29 +36,29 @@ from embedq.broker.limits.options import (
 )
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, LimitExceeded, invalid_value, short_repr
-from embedq.jobs.call import JobCall
+from embedq.jobs.declaring.call import JobCall
+from embedq.jobs.declaring.naming import default_name, name_when_imported
+from embedq.jobs.declaring.unique_keys import merge_options
 from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
-from embedq.jobs.naming import default_name, name_when_imported
 from embedq.jobs.status import JobStatus
-from embedq.jobs.unique_keys import merge_options
 from embedq.message import draft
 from embedq.names import check_key, check_queue_name
 from embedq.policy import Duration, RetryPolicy, explicit_limit
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.log_levels import parse_log_level
 from embedq.support.unknown_names import check_known, explain_attributes
-from embedq.workers.option_types import LimitOptions, PoolOptions
-from embedq.workers.options import parse_timeout
-from embedq.workers.signature import inspect_signature, is_async
+from embedq.telemetry.log_levels import parse_log_level
+from embedq.workers.consumer.option_types import LimitOptions, PoolOptions
+from embedq.workers.consumer.options import parse_timeout
+from embedq.workers.consumer.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
-    from embedq.jobs import direct_call
-    from embedq.jobs.owners import Instance
+    from embedq.jobs.declaring.owners import Instance
     from embedq.jobs.registry import Jobs
+    from embedq.jobs.running import direct_call
 else:
-    direct_call = lazy_module("embedq.jobs.direct_call", globals())
+    direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
     Jobs = object  # `get_type_hints` needs the name at run time
 
 P = ParamSpec("P")

@@ -11,14 +11,15 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Self
 
 from embedq.errors import InvalidOption
-from embedq.jobs.job import AnyJob, C, Job, P, R
+from embedq.jobs.declaring.job import AnyJob, C, Job, P, R
 from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
-    from embedq.jobs import direct_call, owners
+    from embedq.jobs.declaring import owners
+    from embedq.jobs.running import direct_call
 else:
-    owners = lazy_module("embedq.jobs.owners", globals())
-    direct_call = lazy_module("embedq.jobs.direct_call", globals())
+    owners = lazy_module("embedq.jobs.declaring.owners", globals())
+    direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
 
 _log = logging.getLogger("embedq.jobs")
 

@@ -12,7 +12,7 @@ from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, short_repr
 from embedq.message import UniqueKey
 from embedq.names import check_key
-from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
+from embedq.workers.reporting.running_job import CURRENT_JOB, ENCLOSING_JOB
 
 #: The `max_delay_ms` of a call whose delay can restart indefinitely.
 _NO_MAX_DELAY: Final = 1 << 53

@@ -19,7 +19,7 @@ from embedq.jobs.encoding.values import annotation_codec, result_codec
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.jobs.status import JobStatus
 from embedq.payload import earlier_json
-from embedq.workers.signature import inspect_signature
+from embedq.workers.consumer.signature import inspect_signature
 
 _PLAIN_MAX: Final = 64
 
@@ -36,7 +36,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
             that only type checkers see. Other arguments with such an annotation are plain JSON.
         handles_failure: The only argument is the `JobStatus` for a failure handler.
         zones: The position or keyword of each argument that has time zones, and their type tree.
-        traits: Describes the object of a method. See `embedq.jobs.owners`.
+        traits: Describes the object of a method. See `embedq.jobs.declaring.owners`.
         call_timeout: The seconds, or null, that replace the job's timeout.
     """
 

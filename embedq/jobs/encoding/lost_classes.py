@@ -11,8 +11,8 @@ from typing import Any, Final, Union
 
 from embedq.jobs.encoding.type_tree import TypeTree
 from embedq.jobs.encoding.value_codec import ValueCodec
+from embedq.serialization.roundtrip import children
 from embedq.support.imports import imported_module
-from embedq.support.roundtrip import children
 
 _log = logging.getLogger("embedq.jobs")
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from embedq.payload import encode
-from embedq.support.roundtrip import BINARY_TYPES
+from embedq.serialization.roundtrip import BINARY_TYPES
 
 MISMATCH_MARK: Final = b"\t"
 _MARKED_BYTES: Final = re.compile(rb'\t"[A-Za-z0-9+/]*={0,2}"')

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.support.pydantic_dump import excluded_fields, has_serializer, serialized_fields
+from embedq.serialization.pydantic_dump import excluded_fields, has_serializer, serialized_fields
 from embedq.support.type_hints import field_names
 
 _field_names: Final = lru_cache(maxsize=512)(field_names)

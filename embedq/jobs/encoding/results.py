@@ -16,8 +16,8 @@ import msgspec
 from embedq.errors import InvalidPayload
 from embedq.jobs.encoding import marked_json
 from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, is_json
+from embedq.serialization.pydantic_dump import without_marks
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.pydantic_dump import without_marks
 from embedq.support.stored_result import (
     SEPARATOR,
     STORED_BYTES_MAX,

@@ -39,7 +39,7 @@ import msgspec
 from embedq.jobs.encoding.records import custom_fields, fields_of, is_model
 from embedq.jobs.encoding.zones import NO_KEY, zone_of
 from embedq.payload import encode
-from embedq.support.pydantic_dump import without_marks
+from embedq.serialization.pydantic_dump import without_marks
 
 Node = str | tuple[Any, ...] | None
 _Table = tuple[tuple[Node, ...], tuple[int, ...]]

@@ -17,7 +17,7 @@ from embedq.jobs.encoding.contents import is_datetime_marker
 from embedq.jobs.encoding.restoring import PARSERS, Position
 from embedq.jobs.encoding.type_tree import LEAVES
 from embedq.jobs.encoding.zoned_json import ZonedJson
-from embedq.support.pydantic_dump import has_serializer, serialized_fields
+from embedq.serialization.pydantic_dump import has_serializer, serialized_fields
 from embedq.support.type_hints import plain_members
 
 _serialized_fields: Final = lru_cache(maxsize=512)(serialized_fields)

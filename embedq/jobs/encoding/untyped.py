@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import get_origin
 
-from embedq.support.imports import imported_module
-from embedq.support.roundtrip import (
+from embedq.serialization.roundtrip import (
     child_type,
     children,
     single_type,
     strip_metadata,
     union_members,
 )
+from embedq.support.imports import imported_module
 
 
 def normalize(value: object, annotation: object) -> object:

@@ -15,8 +15,8 @@ import msgspec
 
 from embedq.errors import InvalidPayload
 from embedq.payload import JSON, converter, decode, encode
+from embedq.serialization.roundtrip import MaskedSecretError, children, differences, union_members
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.roundtrip import MaskedSecretError, children, differences, union_members
 
 if TYPE_CHECKING:
     from embedq.jobs.encoding import (

@@ -19,7 +19,7 @@ from embedq.jobs.encoding.value_codec import (
 )
 from embedq.payload import unsupported_type
 from embedq.support.type_hints import strip_metadata, union_members
-from embedq.workers.signature import inspect_signature
+from embedq.workers.consumer.signature import inspect_signature
 
 __all__ = [
     "UNTYPED",

@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from embedq.jobs.encoding.annotations import closure_of, resolve
-from embedq.workers.signature import inspect_signature
+from embedq.workers.consumer.signature import inspect_signature
 
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef

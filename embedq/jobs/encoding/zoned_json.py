@@ -15,7 +15,7 @@ from embedq.jobs.encoding.contents import is_datetime_marker
 from embedq.jobs.encoding.restoring import KEYS, Position, item_nodes
 from embedq.jobs.encoding.type_tree import sort_key
 from embedq.jobs.encoding.zones import in_zone
-from embedq.support.pydantic_dump import names_by_key
+from embedq.serialization.pydantic_dump import names_by_key
 
 _MOMENTS: Final[dict[str, type[datetime | time]]] = {"datetime": datetime, "time": time}
 _ARRAYS: Final = ("list", "tuple", "set", "frozenset")

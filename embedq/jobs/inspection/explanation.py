@@ -12,9 +12,9 @@ from embedq.access.observer import NO_RESPONSE
 from embedq.access.view import StoreView, View
 from embedq.broker.jobs.blockers import Blocker, Blockers, is_waiting
 from embedq.broker.limits.refusals import Refusal
-from embedq.broker.stalls import START_HINT
+from embedq.broker.waiting.stalls import START_HINT
+from embedq.envelope.ids import MessageIds
 from embedq.errors import short_repr
-from embedq.ids import MessageIds
 from embedq.jobs.inspection.unknown import unknown_calls
 from embedq.names import BATCH_QUEUE
 from embedq.storage.read.jobs import JOB_GROUP, Backlog, JobRecord

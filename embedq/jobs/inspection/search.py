@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from embedq.broker.encoding import checked_text
-from embedq.broker.redaction import HIDDEN
-from embedq.broker.redactor import UNAVAILABLE, Redactor
+from embedq.broker.puts.encoding import checked_text
+from embedq.broker.redaction.redaction import HIDDEN
+from embedq.broker.redaction.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration, to_ms
+from embedq.envelope.ids import MessageIds
 from embedq.errors import InvalidOption, JobNotFound, invalid_value, short_repr
-from embedq.ids import MessageIds
 from embedq.jobs.handle import job_seq
 from embedq.jobs.inspection.parameters import (
     StoredCall,

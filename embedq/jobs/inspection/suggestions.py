@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from typing import Final
 
 from embedq.access.view import View
-from embedq.broker.redactor import Redactor
+from embedq.broker.redaction.redactor import Redactor
 from embedq.errors import short_repr
 from embedq.jobs.inspection.search import JobSearch
 from embedq.storage.read.job_scan import JobFilter

@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from embedq.broker.redactor import Redactor
-from embedq.ids import MessageIds
+from embedq.broker.redaction.redactor import Redactor
+from embedq.envelope.ids import MessageIds
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.status import ChildCounts, job_status, to_datetime
 from embedq.storage.read.jobs import FINAL_STATES, JobRecord

@@ -13,7 +13,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Final
 
 from embedq.support.locks import new_lock
-from embedq.workers.running_job import job_of_logger
+from embedq.workers.reporting.running_job import job_of_logger
 
 if TYPE_CHECKING:
     from embedq.jobs.logs.run_log import RunLog

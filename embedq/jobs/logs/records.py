@@ -16,7 +16,7 @@ from embedq.support.serializable import Serializable
 
 if TYPE_CHECKING:
     from embedq.access.view import View
-    from embedq.broker.redactor import Redactor
+    from embedq.broker.redaction.redactor import Redactor
     from embedq.storage.read.jobs import JobRecord
 
 

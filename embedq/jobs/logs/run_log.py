@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from embedq.broker.delivery import Delivery
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
+from embedq.broker.settlement.delivery import Delivery
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor
 from embedq.jobs.workflows.concurrency import enclosing_steps
 from embedq.jobs.workflows.replay import is_resumption
@@ -27,7 +27,7 @@ from embedq.storage.read.job_logs import (
 )
 from embedq.storage.read.journal import WorkflowState
 from embedq.support.locks import new_rlock
-from embedq.workers.running_job import job_in
+from embedq.workers.reporting.running_job import job_in
 
 if TYPE_CHECKING:
     from embedq.jobs.workflows.waits import Waits

@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import NOT_REPEATED
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import EmbedqError, StaleLease
-from embedq.jobs.attempt import write_fenced
+from embedq.jobs.running.attempt import write_fenced
 from embedq.workers.outcomes import PermanentFailure
 
 

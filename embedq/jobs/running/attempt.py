@@ -8,14 +8,14 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from embedq.broker.delivery import Delivery
-from embedq.broker.store_waits import StoreWaits
+from embedq.broker.settlement.delivery import Delivery
+from embedq.broker.waiting.store_waits import StoreWaits
 from embedq.errors import StaleLease, StorageError
 
 if TYPE_CHECKING:
     from asyncio import Task
 
-    from embedq.workers.invocation import Invocation
+    from embedq.workers.calling.invocation import Invocation
 
 R = TypeVar("R")
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from embedq.broker.delivery import Delivery
-from embedq.jobs.attempt import call_store
+from embedq.broker.settlement.delivery import Delivery
 from embedq.jobs.context import RunContext
+from embedq.jobs.running.attempt import call_store
 from embedq.jobs.workflows import run_end
 from embedq.storage.rows import CANCELLED_HEADER
 

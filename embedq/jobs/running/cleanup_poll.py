@@ -10,7 +10,7 @@ import threading
 from contextlib import suppress
 from typing import Any, Final
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError
 

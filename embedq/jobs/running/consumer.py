@@ -9,24 +9,24 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from embedq.broker.delivery import Delivery
 from embedq.broker.jobs.calls import JOB_TIMEOUT, call_timeout, parse_named_call
 from embedq.broker.limits.options import FAILED_COST
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import InvalidOption, short_repr
+from embedq.jobs.declaring.job import AnyJob
 from embedq.jobs.encoding.codec import parse_call
-from embedq.jobs.job import AnyJob
 from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy, explicit_limit
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.support.lazy_modules import lazy_module
-from embedq.workers.options import make_spec
-from embedq.workers.spec import ConsumerSpec, Route, reference_to
+from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec import ConsumerSpec, Route, reference_to
 
 if TYPE_CHECKING:
-    from embedq.jobs import dispatch, enclosure
+    from embedq.jobs.running import dispatch, enclosure
 else:
-    dispatch = lazy_module("embedq.jobs.dispatch", globals())
-    enclosure = lazy_module("embedq.jobs.enclosure", globals())
+    dispatch = lazy_module("embedq.jobs.running.dispatch", globals())
+    enclosure = lazy_module("embedq.jobs.running.enclosure", globals())
 
 _log = logging.getLogger("embedq.jobs")
 

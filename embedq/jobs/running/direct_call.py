@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import CoroutineType
 from typing import Any, TypeVar, cast
 
-from embedq.workers.running_job import DIRECT_CALL
+from embedq.workers.reporting.running_job import DIRECT_CALL
 
 R = TypeVar("R")
 

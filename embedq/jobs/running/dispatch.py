@@ -10,20 +10,20 @@ from threading import Event, get_ident
 from types import CoroutineType
 from typing import Any, Final
 
-from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import AckWithResult
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
+from embedq.broker.settlement.delivery import Delivery
 from embedq.decisions import DeliveryOutcome, Reject, Retry, Snooze
 from embedq.errors import InvalidPayload, StaleLease, UnknownJob, short_repr
-from embedq.jobs import owners
-from embedq.jobs.at_most_once import arecord_start, record_start
-from embedq.jobs.attempt import call_store, record_start_error, write_fenced
-from embedq.jobs.cancelled_calls import end_if_cancelled, may_be_cancelled
 from embedq.jobs.context import CURRENT_JOB, JobContext, Redactor, RunContext
+from embedq.jobs.declaring import owners
+from embedq.jobs.declaring.job import AnyJob
+from embedq.jobs.declaring.naming import is_same_function
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.encoding.results import decode_result, encode_result, is_mismatch
-from embedq.jobs.job import AnyJob
-from embedq.jobs.naming import is_same_function
+from embedq.jobs.running.at_most_once import arecord_start, record_start
+from embedq.jobs.running.attempt import call_store, record_start_error, write_fenced
+from embedq.jobs.running.cancelled_calls import end_if_cancelled, may_be_cancelled
 from embedq.jobs.step_errors.substitutions import RUNS_MAX
 from embedq.jobs.workflows import run_end
 from embedq.jobs.workflows.waits import Waits
@@ -31,7 +31,7 @@ from embedq.storage.read.journal import Cause, StoredJournal
 from embedq.support.printable import escape_controls
 from embedq.support.stored_result import SEPARATOR
 from embedq.workers.outcomes import PermanentFailure
-from embedq.workers.running_job import RUNNING_JOBS
+from embedq.workers.reporting.running_job import RUNNING_JOBS
 
 _log = logging.getLogger("embedq.jobs")
 

@@ -8,13 +8,13 @@ from typing import Any, Final
 
 import msgspec
 
-from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
-from embedq.broker.store_waits import StoreWaits
+from embedq.broker.settlement.delivery import Delivery
+from embedq.broker.waiting.store_waits import StoreWaits
 from embedq.errors import StaleLease
 from embedq.jobs.context import CURRENT_JOB, ENCLOSING_JOB, HookContext, Redactor
+from embedq.jobs.declaring.job import AnyJob
 from embedq.jobs.encoding.results import NO_RESULT
-from embedq.jobs.job import AnyJob
 from embedq.jobs.logs import interception
 from embedq.jobs.logs.interception import OPEN_LOGS
 from embedq.jobs.logs.run_log import RunLog

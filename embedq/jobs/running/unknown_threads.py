@@ -9,7 +9,7 @@ from types import FrameType
 
 from embedq.broker.core import HANDLER_OF
 from embedq.errors import UsageError
-from embedq.workers.running_job import (
+from embedq.workers.reporting.running_job import (
     DIRECT_CALL,
     ENCLOSING_JOB,
     RUNNING_JOBS,
@@ -48,7 +48,7 @@ def _variables_of_jobs() -> Iterator[object]:
     tops = sys._current_frames()  # noqa: SLF001
     for job in list(RUNNING_JOBS):
         for frame in _frames(tops.get(job.threads[0])):
-            if frame.f_globals.get("__name__") == "embedq.jobs.dispatch":
+            if frame.f_globals.get("__name__") == "embedq.jobs.running.dispatch":
                 break
             yield from list(frame.f_locals.values())
             yield from map(frame.f_globals.get, frame.f_code.co_names)

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from embedq.broker.redaction import HIDDEN
+from embedq.broker.redaction.redaction import HIDDEN
 from embedq.jobs.step_errors.error_encoder import CONVERTED, TOO_LARGE, UNSUPPORTED, Encoder
 from embedq.jobs.step_errors.omitted import (
     CREDENTIAL,

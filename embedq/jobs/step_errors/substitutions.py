@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import UsageError
 
 _log = logging.getLogger("embedq.jobs")

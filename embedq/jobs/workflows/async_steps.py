@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from embedq.errors import UsageError
-from embedq.jobs.attempt import check_uninterrupted
+from embedq.jobs.running.attempt import check_uninterrupted
 from embedq.jobs.workflows.steps import MISSING, StepCall, StoredError, check_result
 from embedq.jobs.workflows.task_scheduler import TaskScheduler
 from embedq.jobs.workflows.turns import Key
@@ -21,7 +21,7 @@ from embedq.jobs.workflows.unscheduled import Unscheduled
 from embedq.jobs.workflows.waits import Waits
 from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError
-from embedq.workers.hooks import PreserveError
+from embedq.workers.hooks.hooks import PreserveError
 
 T = TypeVar("T")
 

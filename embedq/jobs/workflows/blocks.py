@@ -18,7 +18,7 @@ from embedq.jobs.workflows.concurrency import pauses_until
 from embedq.support.handler_kinds import HandlerKind, handler_kind
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
-from embedq.workers.running_job import CURRENT_JOB
+from embedq.workers.reporting.running_job import CURRENT_JOB
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Task

@@ -22,10 +22,10 @@ import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.workflows.default_fields import Omits, without_defaults
-from embedq.support.pydantic_dump import without_marks
+from embedq.serialization.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
-    from embedq.jobs.job import AnyJob
+    from embedq.jobs.declaring.job import AnyJob
 
 _split_items: Final = re.compile(rb"[][{},]").split
 #: A digest with more parameters has a single checksum.

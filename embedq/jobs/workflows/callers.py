@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import lazy_module
-from embedq.workers.running_job import CURRENT_JOB, ENCLOSING_JOB
+from embedq.workers.reporting.running_job import CURRENT_JOB, ENCLOSING_JOB
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Task
@@ -26,7 +26,7 @@ else:
 T = TypeVar("T")
 
 #: The module that calls a job's function, and those that call a task.
-_DISPATCH: Final = "embedq.jobs.dispatch"
+_DISPATCH: Final = "embedq.jobs.running.dispatch"
 _LOOP: Final = frozenset({"asyncio.events", "asyncio.base_events", "asyncio.runners"})
 
 

@@ -17,13 +17,13 @@ from embedq.errors import (
     LimitExceeded,
     short_repr,
 )
-from embedq.jobs.attempt import call_store
-from embedq.jobs.call import JobCall, put_options, take_calls
+from embedq.jobs.declaring.call import JobCall, put_options, take_calls
+from embedq.jobs.declaring.unique_keys import is_debounced
 from embedq.jobs.encoding.results import decode_result, is_mismatch
 from embedq.jobs.encoding.values import ValueCodec
-from embedq.jobs.failures import job_error, redrive_command
 from embedq.jobs.handle import JobHandle
-from embedq.jobs.unique_keys import is_debounced
+from embedq.jobs.running.attempt import call_store
+from embedq.jobs.running.failures import job_error, redrive_command
 from embedq.jobs.workflows.mismatches import function_name
 from embedq.jobs.workflows.waits import Waits
 from embedq.message import Draft

@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
-from embedq.jobs.call import JobCall
+from embedq.jobs.declaring.call import JobCall
+from embedq.jobs.declaring.job import Job
 from embedq.jobs.encoding.codec import parse_call
-from embedq.jobs.job import Job
 from embedq.jobs.workflows.waits import Continuation
 
 

@@ -11,7 +11,7 @@ from embedq.decisions import Reject, snooze_in
 from embedq.jobs.workflows import concurrency
 from embedq.jobs.workflows.concurrency import RunningStep, pauses_until
 from embedq.jobs.workflows.waits import Waits
-from embedq.workers.running_job import CURRENT_JOB
+from embedq.workers.reporting.running_job import CURRENT_JOB
 
 #: The part of a job's timeout that waiting for its tasks or steps does not use.
 TIMEOUT_MARGIN: Final = 0.2

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from embedq.jobs.workflows.concurrency import INNERMOST_STEP
 from embedq.support import awaiting
-from embedq.workers.running_job import CURRENT_JOB
+from embedq.workers.reporting.running_job import CURRENT_JOB
 
 _scans: Final[dict[AbstractEventLoop, dict[object, list[Task[Any]]]]] = {}
 

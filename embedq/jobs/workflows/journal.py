@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry, Snooze
-from embedq.jobs.attempt import call_store, write_fenced
+from embedq.jobs.running.attempt import call_store, write_fenced
 from embedq.jobs.step_errors.stored_errors import encode_error
 from embedq.jobs.step_errors.substitutions import UNDEFINED
 from embedq.jobs.workflows.callers import Callers

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from embedq.broker.delivery import Delivery
-from embedq.jobs.attempt import call_store, write_fenced
+from embedq.broker.settlement.delivery import Delivery
+from embedq.jobs.running.attempt import call_store, write_fenced
 from embedq.jobs.workflows.turns import Turns
 from embedq.storage import job_state_keys
 from embedq.storage.read.journal import StepError, StoredJournal, WorkflowState

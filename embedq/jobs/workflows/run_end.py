@@ -8,10 +8,10 @@ from typing import Literal
 
 from embedq.broker.dispositions import RELEASED, Suspended
 from embedq.broker.jobs.suspension import Opening
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.decisions import Reject, snooze_in
 from embedq.errors import EmbedqError, JobFailed, QueueNotFound, StaleLease, UsageError
-from embedq.jobs.attempt import (
+from embedq.jobs.running.attempt import (
     call_store,
     check_drain,
     check_timeout,

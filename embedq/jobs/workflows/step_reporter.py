@@ -16,7 +16,7 @@ from embedq.clock import SystemClock, to_ms
 from embedq.errors import EmbedqError
 from embedq.storage.read.timeline import LATEST_ENTRIES
 from embedq.support.locks import new_rlock
-from embedq.workers.running_job import RUNNING_JOBS
+from embedq.workers.reporting.running_job import RUNNING_JOBS
 from embedq.workers.supervision import supervised_thread
 
 if TYPE_CHECKING:

@@ -13,11 +13,13 @@ from typing import Any, Final, NamedTuple, NoReturn
 from msgspec.structs import replace
 
 from embedq.broker.dispositions import Released, Snoozed, release_for
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Reject, Retry, snooze_in
 from embedq.errors import EmbedqError, InvalidOption, InvalidPayload, StaleLease, UsageError
-from embedq.jobs.attempt import (
+from embedq.jobs.encoding.step_codecs import step_codec
+from embedq.jobs.encoding.values import ValueCodec
+from embedq.jobs.running.attempt import (
     call_store,
     check_running,
     check_timeout,
@@ -27,8 +29,6 @@ from embedq.jobs.attempt import (
     write_fenced,
     write_leased,
 )
-from embedq.jobs.encoding.step_codecs import step_codec
-from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from embedq.jobs.workflows.concurrency import RunningStep, finish_steps
@@ -38,7 +38,7 @@ from embedq.policy import RetryPolicy
 from embedq.storage.read.journal import StepError, StepErrorState
 from embedq.support.humanize import truncate
 from embedq.support.printable import escape_controls
-from embedq.workers.exit_refusals import is_exit_refusal
+from embedq.workers.calling.exit_refusals import is_exit_refusal
 from embedq.workers.outcomes import PermanentFailure, check_delay, describe_error, reported_error
 
 _log = logging.getLogger("embedq.jobs")

@@ -32,11 +32,11 @@ from embedq.errors import (
     invalid_value,
     short_repr,
 )
-from embedq.jobs.call import JobCall
 from embedq.jobs.context import CURRENT_JOB, current_job
+from embedq.jobs.declaring.call import JobCall
 from embedq.jobs.encoding.signals import decode_signal
 from embedq.jobs.encoding.values import ValueCodec, type_codec
-from embedq.jobs.unknown_threads import check_thread
+from embedq.jobs.running.unknown_threads import check_thread
 from embedq.jobs.workflows.blocks import mark_tasks, running_loop
 from embedq.jobs.workflows.call_digest import calls_differ, digest_calls, digest_to_store
 from embedq.jobs.workflows.children import (
@@ -54,8 +54,8 @@ from embedq.limits import LIMITS
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.workflows import WaitRecord
-from embedq.workers.hooks import PreserveError
-from embedq.workers.running_job import job_in
+from embedq.workers.hooks.hooks import PreserveError
+from embedq.workers.reporting.running_job import job_in
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

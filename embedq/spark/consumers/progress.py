@@ -6,7 +6,7 @@ import threading
 from contextlib import suppress
 from typing import Any, Final
 
-from embedq.broker.delivery import Delivery
+from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import EmbedqError
 from embedq.storage.read.jobs import JobProgress
 from embedq.support.locks import new_lock

@@ -6,11 +6,11 @@ from contextlib import suppress
 from typing import Final
 
 from embedq.broker.backend import Backend
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.errors import EmbedqError
 from embedq.storage import job_state_keys
 from embedq.support import spark_errors
-from embedq.workers.invocation import Invocation
+from embedq.workers.calling.invocation import Invocation
 from embedq.workers.outcomes import describe_error
 
 _MAX_ERROR_BYTES: Final = 1_000

@@ -31,10 +31,10 @@ from pyspark.sql.types import (
     TimestampType,
 )
 
+from embedq.envelope.headers import decode_headers
+from embedq.envelope.ids import MessageIds
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidOption, StoreCorrupt
-from embedq.headers import decode_headers
-from embedq.ids import MessageIds
-from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.payload import content_type
 from embedq.spark.datasource.documents import (

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from embedq.broker.jobs.schedules import TICK_HEADER
-from embedq.headers import decode_headers
+from embedq.envelope.headers import decode_headers
 from embedq.storage.rows import REDRIVEN_FROM
 
 #: The header that `replay` adds to a copy.

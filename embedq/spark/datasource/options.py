@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 from embedq.clock import parse_duration
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import InvalidName, InvalidOption, short_repr
 from embedq.ipc.address import check_key_location
 from embedq.ipc.spark_credentials import hide_passwords, refuse_passwords
-from embedq.lifecycle import Outcome, Reason
 from embedq.names import check_group_name, check_queue_name
 from embedq.spark.datasource.positions import SEQ_MAX, Offset
 from embedq.storage.read.scan import ScanSource

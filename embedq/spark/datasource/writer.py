@@ -43,7 +43,7 @@ from pyspark.sql.types import (
     TimestampType,
 )
 
-from embedq.broker.staging import (
+from embedq.broker.puts.staging import (
     RESTART_HINT,
     SINGLE_USE_PREFIX,
     MessageSpec,

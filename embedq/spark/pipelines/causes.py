@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
+from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidOption
-from embedq.lifecycle import Reason
 from embedq.spark.datasource.options import (
     QueueOrOptions,
     invalid_option,

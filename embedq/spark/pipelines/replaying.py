@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from embedq.clock import Clock
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidOption, MessagesGone, NotRetained, short_repr
-from embedq.lifecycle import Outcome
 from embedq.spark.datasource.job_columns import REPLAYED_FROM
 from embedq.spark.datasource.options import (
     QueueOrOptions,

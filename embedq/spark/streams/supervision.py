@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
-from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import ACK
-from embedq.broker.redaction import redact_error
+from embedq.broker.redaction.redaction import redact_error
+from embedq.broker.settlement.delivery import Delivery
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, InvalidOption, SparkFailed, StaleLease, invalid_value
-from embedq.jobs.attempt import call_store, write_leased
+from embedq.jobs.running.attempt import call_store, write_leased
 from embedq.message import ErrorInfo
 from embedq.names import STREAM_QUEUE_PREFIX
 from embedq.platform.shell import quote
@@ -36,13 +36,13 @@ from embedq.spark.streams.progress import ProgressReader
 from embedq.storage.read.streams import StreamRecord
 from embedq.support.printable import escape_controls
 from embedq.support.spark_errors import headline
-from embedq.workers.invocation import Invocation, Settlements
-from embedq.workers.options import make_spec, spark_harness
+from embedq.workers.calling.invocation import Invocation, Settlements
+from embedq.workers.calling.runner import Runner
+from embedq.workers.consumer.options import make_spec, spark_harness
+from embedq.workers.consumer.signature import describe_handler
+from embedq.workers.consumer.spec import ConsumerSpec
 from embedq.workers.outcomes import describe_error
-from embedq.workers.runner import Runner
 from embedq.workers.services import Service, ServiceThread
-from embedq.workers.signature import describe_handler
-from embedq.workers.spec import ConsumerSpec
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

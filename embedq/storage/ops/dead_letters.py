@@ -9,7 +9,7 @@ from zlib import crc32
 
 import msgspec
 
-from embedq.lifecycle import FINAL, Outcome, Reason
+from embedq.envelope.lifecycle import FINAL, Outcome, Reason
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from embedq.headers import decode_headers
-from embedq.ids import OUTBOX_ID_HEADER
+from embedq.envelope.headers import decode_headers
+from embedq.envelope.ids import OUTBOX_ID_HEADER
 from embedq.storage.database import Connection
 from embedq.storage.dialect import exists, lookup
 from embedq.storage.ops.base import Op, Transaction

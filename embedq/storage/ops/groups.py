@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import msgspec
 
-from embedq.lifecycle import FINAL
+from embedq.envelope.lifecycle import FINAL
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NO_LIMIT, NOT_INDEXED, RETURNING_ID, among

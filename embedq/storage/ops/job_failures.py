@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import AttemptRecord, ErrorInfo
 from embedq.storage.dialect import NO_LIMIT, RETURNING_ID, among, among_selected, replace
 from embedq.storage.ops.base import Op, Transaction

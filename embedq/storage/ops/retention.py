@@ -6,7 +6,7 @@ from functools import cache
 
 import msgspec
 
-from embedq.lifecycle import FINAL
+from embedq.envelope.lifecycle import FINAL
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
 from embedq.storage.dialect import exists

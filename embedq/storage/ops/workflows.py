@@ -15,6 +15,7 @@ from zlib import crc32
 import msgspec
 
 from embedq.errors import UsageError
+from embedq.serialization.pydantic_dump import without_marks
 from embedq.storage import statements as sql
 from embedq.storage.dialect import EMPTY_BLOB, ENUMERATED, replace
 from embedq.storage.ops.base import Op, Transaction
@@ -30,7 +31,6 @@ from embedq.storage.read import (
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.storage.rows import SUSPENDED
 from embedq.support.lazy_modules import lazy_module
-from embedq.support.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
     from embedq.support import stored_result

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from embedq.ids import skip_lost_seqs
+from embedq.envelope.ids import skip_lost_seqs
 from embedq.storage import statements as sql
 from embedq.storage.database import ServerError
 from embedq.storage.epochs import LAST_DEAD_ID

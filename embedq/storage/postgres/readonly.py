@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 from embedq.clock import Clock, SystemClock
+from embedq.envelope.ids import MessageIds
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import InvalidOption
-from embedq.ids import MessageIds
-from embedq.lifecycle import Outcome
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection, translate_server_errors
 from embedq.storage.postgres import election, schema

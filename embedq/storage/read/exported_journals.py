@@ -12,7 +12,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import replace
 
-from embedq.ids import MessageIds
+from embedq.envelope.ids import MessageIds
 from embedq.storage import descendants, job_state_keys
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID, exists, listed, lookup

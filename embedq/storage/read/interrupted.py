@@ -9,8 +9,8 @@ from functools import cache
 from typing import Any, Final, Literal, NamedTuple
 from zlib import crc32
 
-from embedq.ids import SEQ_MAX
-from embedq.lifecycle import Outcome
+from embedq.envelope.ids import SEQ_MAX
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.storage.database import Cursor
 from embedq.storage.read.open_deliveries import may_have_open

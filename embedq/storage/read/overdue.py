@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from embedq.lifecycle import FINAL
+from embedq.envelope.lifecycle import FINAL
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NOT_INDEXED, among, exists
 from embedq.storage.read.ranges import Range

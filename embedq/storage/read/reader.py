@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
+from embedq.envelope.ids import MessageIds
 from embedq.errors import QueueNotFound, short_repr
-from embedq.ids import MessageIds
 from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql

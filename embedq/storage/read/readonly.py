@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from embedq.clock import Clock, SystemClock
+from embedq.envelope.ids import MessageIds
 from embedq.errors import InvalidOption, NotAnEmbedqFile, StoreCorrupt
-from embedq.ids import MessageIds
 from embedq.storage import schema
 from embedq.storage.backup import BackupReport, backup
 from embedq.storage.connection import open_immutable, open_reader, translate_file_error

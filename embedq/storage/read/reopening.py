@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from embedq.lifecycle import Outcome
+from embedq.envelope.lifecycle import Outcome
 from embedq.message import AttemptRecord
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID, among, exists

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from embedq.lifecycle import FINAL
+from embedq.envelope.lifecycle import FINAL
 from embedq.storage.database import Connection
 from embedq.storage.dialect import NOT_INDEXED, among, exists
 

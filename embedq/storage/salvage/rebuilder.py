@@ -10,9 +10,9 @@ import sqlite3
 import zlib
 from typing import Final
 
+from embedq.envelope.ids import KEY_BYTES, SEQ_MAX, new_store_key
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.errors import StoreCorrupt
-from embedq.ids import KEY_BYTES, SEQ_MAX, new_store_key
-from embedq.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy
 from embedq.storage import schema, statements
 from embedq.storage.fileformat import Value

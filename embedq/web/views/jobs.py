@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from embedq.access.records import JOB_GROUP, JobRecord
 from embedq.broker.monitoring.processes import REPORT_TTL_S
-from embedq.ids import is_outbox_id
+from embedq.envelope.ids import is_outbox_id
 from embedq.jobs.handle import existing, job_seq
 from embedq.jobs.inspection import actions, search
 from embedq.jobs.inspection.explanation import explain

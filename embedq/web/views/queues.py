@@ -13,8 +13,8 @@ from embedq.access.records import Position, StoredQueue
 from embedq.app.queue import message_from_row
 from embedq.broker.monitoring.outbox_problems import outbox_problems
 from embedq.broker.monitoring.stats import QueueStats
+from embedq.envelope.ids import SEQ_MAX
 from embedq.errors import EmbedqError, UnknownMessage
-from embedq.ids import SEQ_MAX
 from embedq.web import bodies
 from embedq.web.context import PAGE_SIZE, Context
 from embedq.web.views.history import backlog_trends, period_of, queue_intervals

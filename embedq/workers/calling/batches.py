@@ -13,7 +13,7 @@ from embedq.limits import LIMITS
 from embedq.workers.outcomes import AttemptInfo, OutcomePolicy, check_delay
 
 if TYPE_CHECKING:
-    from embedq.broker.delivery import Delivery
+    from embedq.broker.settlement.delivery import Delivery
     from embedq.broker.state import Lease
 
 T_co = TypeVar("T_co", covariant=True)

@@ -13,7 +13,7 @@ from typing import Final
 
 from embedq.clock import SystemClock
 from embedq.support.imports import imported_module
-from embedq.workers.invocation import Invocation
+from embedq.workers.calling.invocation import Invocation
 from embedq.workers.supervision import supervised_thread
 
 _SAMPLE_S: Final = 0.05

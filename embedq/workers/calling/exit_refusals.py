@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from embedq.decisions import Reject
+from embedq.workers.consumer.spec import ConsumerSpec, Route
 from embedq.workers.outcomes import PermanentFailure
-from embedq.workers.spec import ConsumerSpec, Route
 
 if TYPE_CHECKING:
     from embedq.broker.state import Lease
@@ -56,7 +56,7 @@ def _is_refusal_text(text: object) -> bool:
 
 def record(refused: set[int], leases: Sequence[Lease], spec: ConsumerSpec, path: str) -> None:
     """Add messages to the `refused` ones of a consumer, and warn about the first."""
-    from embedq.broker import exit_waits  # noqa: PLC0415  # lazy import
+    from embedq.broker.waiting import exit_waits  # noqa: PLC0415  # lazy import
 
     is_first = not refused
     refused.update(lease.seq for lease in leases)

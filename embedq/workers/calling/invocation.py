@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Literal, Protocol
 
-from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import Disposition
+from embedq.broker.settlement.delivery import Delivery
 from embedq.broker.state import Lease
-from embedq.workers.batches import Batch
-from embedq.workers.cancellation_watch import CancellationWatch
-from embedq.workers.sentry_scopes import SentryScopes
-from embedq.workers.spec import Route
+from embedq.workers.calling.batches import Batch
+from embedq.workers.calling.cancellation_watch import CancellationWatch
+from embedq.workers.consumer.spec import Route
+from embedq.workers.integrations.sentry_scopes import SentryScopes
 
 #: "forced" is the forced cancellation of an interruptible job.
 CancelReason = Literal["timeout", "drain", "forced"]

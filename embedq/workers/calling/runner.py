@@ -15,7 +15,6 @@ from weakref import ref
 
 from embedq import tracing
 from embedq.broker.backend import Backend, GroupHandle
-from embedq.broker.delivery import Delivery
 from embedq.broker.dispositions import (
     ACK,
     RELEASED,
@@ -28,9 +27,11 @@ from embedq.broker.dispositions import (
 )
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import StuckCall
-from embedq.broker.redaction import redact_error, safe_redactor
+from embedq.broker.redaction.redaction import redact_error, safe_redactor
+from embedq.broker.settlement.delivery import Delivery
 from embedq.broker.state import Lease
 from embedq.decisions import Snooze, snooze_in
+from embedq.envelope.lifecycle import Outcome
 from embedq.errors import (
     EmbedqError,
     ForkedBroker,
@@ -40,19 +41,19 @@ from embedq.errors import (
     StorageError,
     StoreClosed,
 )
-from embedq.lifecycle import Outcome
 from embedq.payload import decode
 from embedq.policy import Rng
-from embedq.propagation import common_headers, set_variables
 from embedq.support.imports import imported_module
 from embedq.support.locks import new_lock
-from embedq.workers import exit_refusals
-from embedq.workers.attempt_log import AttemptLog
-from embedq.workers.batches import Batch
-from embedq.workers.cancellation_watch import CancellationWatch
-from embedq.workers.groups import KnownGroup, restore_group
-from embedq.workers.hooks import Hooks, PreserveError
-from embedq.workers.invocation import CancelReason, Invocation, KeepCall, Settlements
+from embedq.telemetry.propagation import common_headers, set_variables
+from embedq.workers.calling import exit_refusals
+from embedq.workers.calling.batches import Batch
+from embedq.workers.calling.cancellation_watch import CancellationWatch
+from embedq.workers.calling.invocation import CancelReason, Invocation, KeepCall, Settlements
+from embedq.workers.consumer.groups import KnownGroup, restore_group
+from embedq.workers.consumer.spec import ConsumerSpec, Route
+from embedq.workers.hooks.hooks import Hooks, PreserveError
+from embedq.workers.integrations.sentry_scopes import fork_scopes
 from embedq.workers.outcomes import (
     REJECTED_BY,
     AttemptInfo,
@@ -60,8 +61,7 @@ from embedq.workers.outcomes import (
     describe_error,
     returned_decision,
 )
-from embedq.workers.sentry_scopes import fork_scopes
-from embedq.workers.spec import ConsumerSpec, Route
+from embedq.workers.reporting.attempt_log import AttemptLog
 
 if TYPE_CHECKING:
     from embedq.ipc.client.handles import RemoteGroup, RemoteLease

@@ -16,8 +16,8 @@ from typing import Final
 
 from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.support.locks import new_lock
-from embedq.workers.invocation import Invocation, Settlements
-from embedq.workers.runner import Runner
+from embedq.workers.calling.invocation import Invocation, Settlements
+from embedq.workers.calling.runner import Runner
 
 #: Seconds between the reports of one call. A new host knows nothing of the earlier ones.
 _REPORT_INTERVAL_S: Final = 2.0

@@ -19,7 +19,7 @@ from embedq.workers.services import ServiceThread
 if TYPE_CHECKING:
     from embedq.ipc.protocol import Timeouts
     from embedq.policy import RetryPolicy
-    from embedq.workers.spec import ConsumerSpec
+    from embedq.workers.consumer.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq.workers")
 

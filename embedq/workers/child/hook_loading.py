@@ -14,10 +14,10 @@ from typing import Final
 
 from embedq.errors import UsageError
 from embedq.platform.signals import alarm
-from embedq.workers.hooks import PROPAGATE, HookReference, Hooks
-from embedq.workers.main_module import MainModule
-from embedq.workers.origin import Origin
-from embedq.workers.worker_context import EXIT_UNGUARDED
+from embedq.workers.child.main_module import MainModule
+from embedq.workers.child.origin import Origin
+from embedq.workers.child.worker_context import EXIT_UNGUARDED
+from embedq.workers.hooks.hooks import PROPAGATE, HookReference, Hooks
 
 #: Limits an import that the application has not finished either, because it may never end.
 IMPORT_TIMEOUT_S: Final = 30.0

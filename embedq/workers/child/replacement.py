@@ -14,7 +14,7 @@ from embedq.broker.backend import Backend
 from embedq.broker.dispositions import Ack, Disposition, Nack, Rejected
 from embedq.decisions import Retry
 from embedq.errors import EmbedqError
-from embedq.workers.invocation import Invocation, Settlements
+from embedq.workers.calling.invocation import Invocation, Settlements
 
 
 class ReplacementPolicy:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.workers.hook_loops import HookCall
+    from embedq.workers.hooks.hook_loops import HookCall
 
 
 class WorkerLoop:
@@ -28,7 +28,7 @@ class WorkerLoop:
 
     def run_hook(self, hook: HookCall) -> None:
         """Run an async start or stop hook."""
-        from embedq.workers.hook_loops import run_hook  # noqa: PLC0415 - loads asyncio
+        from embedq.workers.hooks.hook_loops import run_hook  # noqa: PLC0415 - loads asyncio
 
         run_hook(self.get(), hook)
 

@@ -46,38 +46,34 @@ from embedq.platform.process_tree import SubprocessCleanup, descendants
 from embedq.platform.processes import resident_bytes
 from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, send_signal
 from embedq.policy import RetryPolicy
-from embedq.propagation import context_without
-from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.printable import escape_controls
-from embedq.workers import django_databases, django_urls
-from embedq.workers.claims import Claimer
-from embedq.workers.console_log import ConsoleHandler, ConsoleOptions, name_jobs_in_last_resort
-from embedq.workers.debugger import pause_timeouts_in_debugger
-from embedq.workers.groups import KnownGroup, is_lost, restore_group
-from embedq.workers.hook_loading import load_hooks
-from embedq.workers.hooks import HookReference
-from embedq.workers.invocation import Invocation, Settlements
-from embedq.workers.main_module import MainModule, UnguardedMain
-from embedq.workers.metrics_reporter import MetricsReporter
-from embedq.workers.origin import Origin
-from embedq.workers.outcomes import gives_up_on_timeout
-from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
-from embedq.workers.registry import Consumers
-from embedq.workers.replacement import ReplacementPolicy, has_ended_before_abort
-from embedq.workers.runner import Runner, count_released
-from embedq.workers.shutdown import install_handler
-from embedq.workers.spec import ConsumerSpec, HandlerReference
-from embedq.workers.supervision import supervised_thread
-from embedq.workers.worker_context import (
+from embedq.telemetry.command_output import flush_printed_lines, keep_loggers_enabled
+from embedq.telemetry.propagation import context_without
+from embedq.workers.calling.debugger import pause_timeouts_in_debugger
+from embedq.workers.calling.invocation import Invocation, Settlements
+from embedq.workers.calling.runner import Runner, count_released
+from embedq.workers.child.hook_loading import load_hooks
+from embedq.workers.child.main_module import MainModule, UnguardedMain
+from embedq.workers.child.origin import Origin
+from embedq.workers.child.replacement import ReplacementPolicy, has_ended_before_abort
+from embedq.workers.child.worker_context import (
     CURRENT_WORKER,
     EXIT_STARTUP_FAILED,
     EXIT_UNGUARDED,
     UNGUARDED_TEXT,
 )
-from embedq.workers.worker_loop import WorkerLoop
-from embedq.workers.worker_status import (
+from embedq.workers.child.worker_loop import WorkerLoop
+from embedq.workers.claiming.claims import Claimer
+from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher
+from embedq.workers.consumer.groups import KnownGroup, is_lost, restore_group
+from embedq.workers.consumer.registry import Consumers
+from embedq.workers.consumer.spec import ConsumerSpec, HandlerReference
+from embedq.workers.hooks.hooks import HookReference
+from embedq.workers.integrations import django_databases, django_urls
+from embedq.workers.outcomes import gives_up_on_timeout
+from embedq.workers.pools.worker_status import (
     OUTDATED,
     HaltFlag,
     Notification,
@@ -88,6 +84,14 @@ from embedq.workers.worker_status import (
     as_doubles,
     poll_interval,
 )
+from embedq.workers.reporting.console_log import (
+    ConsoleHandler,
+    ConsoleOptions,
+    name_jobs_in_last_resort,
+)
+from embedq.workers.reporting.metrics_reporter import MetricsReporter
+from embedq.workers.shutdown import install_handler
+from embedq.workers.supervision import supervised_thread
 
 #: Seconds that a worker has to finish its message after the application has died.
 ORPHAN_GRACE_S: Final = 4.0

@@ -15,12 +15,12 @@ from embedq.broker.limits.options import RateDelays
 from embedq.broker.state import KeyTail, Lease, Waiter
 from embedq.errors import NoHost, StoreCorrupt, StoreFailed, WrongVersion
 from embedq.support.database_url import OUTAGE_REPORT_S, is_postgres_url
-from embedq.workers.groups import is_lost
-from embedq.workers.invocation import Settlements
-from embedq.workers.linger import LingerRules
-from embedq.workers.prefetch import PrefetchBuffer, split_releases
-from embedq.workers.runner import Runner
-from embedq.workers.shared_claims import SharedClaims
+from embedq.workers.calling.invocation import Settlements
+from embedq.workers.calling.runner import Runner
+from embedq.workers.claiming.linger import LingerRules
+from embedq.workers.claiming.prefetch import PrefetchBuffer, split_releases
+from embedq.workers.claiming.shared_claims import SharedClaims
+from embedq.workers.consumer.groups import is_lost
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S
 
 if TYPE_CHECKING:

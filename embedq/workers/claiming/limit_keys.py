@@ -11,8 +11,8 @@ from embedq.broker.backend import Backend
 from embedq.broker.limits.options import FAILED_COST, parse_cost
 from embedq.errors import EmbedqError
 from embedq.payload import decode
+from embedq.workers.consumer.spec import ConsumerSpec
 from embedq.workers.services import ServiceFactory, ServiceThread
-from embedq.workers.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from embedq.broker.limits.options import RateDelays
 from embedq.broker.state import Lease
 from embedq.policy import RetryPolicy
-from embedq.workers.spec import ConsumerSpec
+from embedq.workers.consumer.spec import ConsumerSpec
 
 #: Later attempts are not collected, so that a bad message does not delay the others forever.
 _LAST_COLLECTED_ATTEMPT: Final = 3

@@ -29,17 +29,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakSet
 
 from embedq.broker.backend import Backend
+from embedq.broker.claims.ready import PRIORITY_LEVELS
+from embedq.broker.claims.recalls import SUSPENDED, Recalls
 from embedq.broker.dispositions import ACK, UNSTARTED, Ack, Nack, Released
-from embedq.broker.ready import PRIORITY_LEVELS
-from embedq.broker.recalls import SUSPENDED, Recalls
 from embedq.broker.state import Lease
 from embedq.ipc.progress.tracker import make_tracker
 from embedq.support.locks import new_lock
 from embedq.support.wakeup import Wakeup
-from embedq.workers.invocation import Settlements
-from embedq.workers.permit_window import PermitWindow
-from embedq.workers.runner import Runner, count_released
-from embedq.workers.spec import PREFETCH_MAX
+from embedq.workers.calling.invocation import Settlements
+from embedq.workers.calling.runner import Runner, count_released
+from embedq.workers.claiming.permit_window import PermitWindow
+from embedq.workers.consumer.spec import PREFETCH_MAX
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread
 
 if TYPE_CHECKING:

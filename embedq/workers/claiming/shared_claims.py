@@ -24,7 +24,7 @@ from embedq.support.wakeup import Wakeup
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
     from embedq.broker.state import Lease
-    from embedq.workers.invocation import Settlements
+    from embedq.workers.calling.invocation import Settlements
 
     #: Settles, and claims up to a number of messages without waiting.
     Send = Callable[[Settlements, int], Sequence[Lease]]

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
-from embedq.broker.attempt_limits import JobLimits
 from embedq.broker.backend import Backend, GroupHandle, QueueHandle
 from embedq.broker.limits.options import apply_limits
+from embedq.broker.settlement.attempt_limits import JobLimits
 from embedq.errors import GroupNotFound, QueueNotFound
 from embedq.policy import QueuePolicy
-from embedq.workers.spec import ConsumerSpec
+from embedq.workers.consumer.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq")
 

@@ -14,9 +14,9 @@ from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
 from embedq.support.sizes import parse_size
-from embedq.workers.option_types import ConsumerOptions
-from embedq.workers.signature import Signature, is_async, read_signature
-from embedq.workers.spec import PREFETCH_MAX, ConsumerSpec, Harness, reference_to
+from embedq.workers.consumer.option_types import ConsumerOptions
+from embedq.workers.consumer.signature import Signature, is_async, read_signature
+from embedq.workers.consumer.spec import PREFETCH_MAX, ConsumerSpec, Harness, reference_to
 
 Duration = str | float | timedelta
 

@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from msgspec.structs import replace
 
-from embedq.broker.redaction import Redact
+from embedq.broker.redaction.redaction import Redact
 from embedq.errors import DuplicateConsumer, EmbedqError, InvalidOption
 from embedq.limits import LIMITS, Limits
 from embedq.support.locks import new_lock
-from embedq.workers.hooks import Hooks
+from embedq.workers.consumer.signature import describe_handler
+from embedq.workers.hooks.hooks import Hooks
 from embedq.workers.services import Service, ServiceFactory, ServiceThread
-from embedq.workers.signature import describe_handler
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.workers.spec import ConsumerSpec
+    from embedq.workers.consumer.spec import ConsumerSpec
 
 _log = logging.getLogger("embedq.workers")
 _FAIRNESS_CHECK_S: Final = 5.0
@@ -104,8 +104,8 @@ class Consumers:
         Raises:
             InvalidOption: A handler is not importable or uses Spark.
         """
-        from embedq.workers.options import PROCESSES_MAX, check_int  # noqa: PLC0415
-        from embedq.workers.spec import reference_to  # noqa: PLC0415
+        from embedq.workers.consumer.options import PROCESSES_MAX, check_int  # noqa: PLC0415
+        from embedq.workers.consumer.spec import reference_to  # noqa: PLC0415
 
         check_int("processes", number, 1, PROCESSES_MAX)
         with self._lock:

@@ -14,12 +14,12 @@ from embedq.errors import InvalidOption
 from embedq.platform import is_frozen
 from embedq.policy import RetryPolicy, explicit_limit
 from embedq.support.imports import imported_module
-from embedq.workers.signature import Signature, describe_handler
+from embedq.workers.consumer.signature import Signature, describe_handler
 
 if TYPE_CHECKING:
-    from embedq.broker.redactor import Redactor
-    from embedq.workers.invocation import Invocation, Settlements
-    from embedq.workers.runner import Runner
+    from embedq.broker.redaction.redactor import Redactor
+    from embedq.workers.calling.invocation import Invocation, Settlements
+    from embedq.workers.calling.runner import Runner
     from embedq.workers.services import Service
 
 #: The maximum number of messages that one claim prefetches.

@@ -24,12 +24,12 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar, cast
 import msgspec
 
 from embedq.errors import InvalidOption, short_repr
-from embedq.workers.origin import Origin, current_factory_call, current_origin
-from embedq.workers.signature import inspect_signature, is_async
+from embedq.workers.child.origin import Origin, current_factory_call, current_origin
+from embedq.workers.consumer.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
-    from embedq.propagation import Variables
-    from embedq.workers.interrupts import Interrupts
+    from embedq.telemetry.propagation import Variables
+    from embedq.workers.hooks.interrupts import Interrupts
 
 _log = logging.getLogger("embedq.workers")
 
@@ -184,7 +184,7 @@ class Hooks:
     @property
     def interrupts(self) -> Interrupts:
         """Lets a repeated Ctrl-C end the wait for the start and stop hooks."""
-        from embedq.workers.interrupts import Interrupts  # noqa: PLC0415  # lazy import
+        from embedq.workers.hooks.interrupts import Interrupts  # noqa: PLC0415  # lazy import
 
         self._interrupts = self._interrupts or Interrupts()
         return self._interrupts

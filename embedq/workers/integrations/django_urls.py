@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from embedq.support.imports import imported_module, is_importing
-from embedq.workers.hook_loading import try_load
-from embedq.workers.origin import Origin
-from embedq.workers.registry import Consumers
-from embedq.workers.worker_context import EXIT_UNGUARDED
+from embedq.workers.child.hook_loading import try_load
+from embedq.workers.child.origin import Origin
+from embedq.workers.child.worker_context import EXIT_UNGUARDED
+from embedq.workers.consumer.registry import Consumers
 
 
 def imported_urlconf() -> str | None:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from types import ModuleType
 
 from embedq.support.imports import imported_module
-from embedq.workers.hooks import PreserveError
+from embedq.workers.hooks.hooks import PreserveError
 
 
 class SentryScopes:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, StoreFailed
 from embedq.storage.disk import descriptors
-from embedq.workers.spec import ConsumerSpec
+from embedq.workers.consumer.spec import ConsumerSpec
 
 if TYPE_CHECKING:
-    from embedq.workers.process_pool import ProcessPool
+    from embedq.workers.pools.process_pool import ProcessPool
 
 _log = logging.getLogger("embedq")
 
@@ -93,7 +93,7 @@ def check_pools_can_run(pools: Sequence[ProcessPool], backend: Backend) -> None:
 
 def _unstarted_workers() -> int:
     """Return the number of workers that the earlier pools of all brokers have yet to spawn."""
-    from embedq.workers.process_pool import _pools, _pools_lock  # noqa: PLC0415  # slow to import
+    from embedq.workers.pools.process_pool import _pools, _pools_lock  # noqa: PLC0415  # slow to import
 
     with _pools_lock:
         running = [each for each in _pools if not each.ended]

@@ -28,7 +28,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from embedq.broker.monitoring.processes import StuckCall
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.errors import EmbedqError
 from embedq.ipc.protocol import BusyWorkers, WorkerExit
 from embedq.ipc.runtime_dir import find_host
@@ -40,27 +40,27 @@ from embedq.platform.processes import host_name, valid_working_directory
 from embedq.platform.signals import block_interrupts_in_workers
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.platform.watchdog import Watchdog
-from embedq.propagation import context_with
 from embedq.support import humanize
-from embedq.support.command_output import are_loggers_kept_enabled
 from embedq.support.database_url import is_postgres_url, with_password
 from embedq.support.fork import on_fork
 from embedq.support.locks import new_lock
-from embedq.support.log_entries import LogEntry
 from embedq.support.spawning import SPAWN_LOCK
-from embedq.workers import django_databases, django_urls
-from embedq.workers.attempt_log import logs_info
-from embedq.workers.console_log import ConsoleHandler
-from embedq.workers.invocation import Invocation
-from embedq.workers.main_module import MainModule
-from embedq.workers.runner import Runner
-from embedq.workers.spec import reference_to
+from embedq.telemetry.command_output import are_loggers_kept_enabled
+from embedq.telemetry.log_entries import LogEntry
+from embedq.telemetry.propagation import context_with
+from embedq.workers.calling.invocation import Invocation
+from embedq.workers.calling.runner import Runner
+from embedq.workers.calling.timeout_monitor import Notifier
+from embedq.workers.child.main_module import MainModule
+from embedq.workers.child.worker_context import EXIT_UNGUARDED, UNGUARDED_TEXT, WORKER_NAME_PREFIX
+from embedq.workers.child.worker_process import WorkerConfig, describe_queue_retry
+from embedq.workers.consumer.spec import reference_to
+from embedq.workers.integrations import django_databases, django_urls
+from embedq.workers.pools.worker_handle import State, WorkerHandle
+from embedq.workers.pools.worker_status import HaltFlag, Notification, poll_interval
+from embedq.workers.reporting.attempt_log import logs_info
+from embedq.workers.reporting.console_log import ConsoleHandler
 from embedq.workers.supervision import run_with_restart
-from embedq.workers.timeout_monitor import Notifier
-from embedq.workers.worker_context import EXIT_UNGUARDED, UNGUARDED_TEXT, WORKER_NAME_PREFIX
-from embedq.workers.worker_handle import State, WorkerHandle
-from embedq.workers.worker_process import WorkerConfig, describe_queue_retry
-from embedq.workers.worker_status import HaltFlag, Notification, poll_interval
 
 _pools_lock = new_lock()
 
@@ -672,7 +672,7 @@ def _describe_failed_start(code: int) -> str:
         )
     if code == EXIT_UNGUARDED:
         return UNGUARDED_TEXT
-    package = Path(__file__).parents[1]
+    package = Path(__file__).parents[2]
     # The parent may be a zip file. Unlike `Path`, these functions never raise PermissionError.
     if not (os.path.isdir(package) or os.path.isfile(package.parent)):  # noqa: PTH112, PTH113
         return (

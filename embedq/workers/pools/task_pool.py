@@ -22,16 +22,16 @@ from embedq.broker.core import HANDLER_OF
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease
 from embedq.platform.sockets import new_background_loop
-from embedq.propagation import context_without
 from embedq.support.executors import add_fallback_executor
-from embedq.workers.claims import Backoff
-from embedq.workers.invocation import CancelReason, Invocation, Settlements
-from embedq.workers.prefetch import PrefetchBuffer, Prefetcher, split_releases
-from embedq.workers.runner import Runner, count_released
+from embedq.telemetry.propagation import context_without
+from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
+from embedq.workers.calling.runner import Runner, count_released
+from embedq.workers.calling.timed_out_calls import TimedOutCall
+from embedq.workers.calling.timeout_monitor import Notifier
+from embedq.workers.claiming.claims import Backoff
+from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher, split_releases
+from embedq.workers.pools.thread_pool import CANCEL_GRACE_S, LocalPool, Slot, running_loop
 from embedq.workers.supervision import run_with_restart
-from embedq.workers.thread_pool import CANCEL_GRACE_S, LocalPool, Slot, running_loop
-from embedq.workers.timed_out_calls import TimedOutCall
-from embedq.workers.timeout_monitor import Notifier
 
 #: Seconds without a response after which the loop is reported as blocked.
 BLOCKED_S: Final = 5.0

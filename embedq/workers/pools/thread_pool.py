@@ -20,16 +20,16 @@ from embedq.broker.core import HANDLER_OF
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.monitoring.processes import StuckCall
 from embedq.broker.state import Lease, Waiter
-from embedq.propagation import Variables, context_without
 from embedq.support.locks import new_lock
-from embedq.workers.claims import Claimer
-from embedq.workers.invocation import CancelReason, Invocation, Settlements
-from embedq.workers.prefetch import PrefetchBuffer, Prefetcher
-from embedq.workers.runner import Runner, count_released
-from embedq.workers.shared_claims import SharedClaims
+from embedq.telemetry.propagation import Variables, context_without
+from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
+from embedq.workers.calling.runner import Runner, count_released
+from embedq.workers.calling.timed_out_calls import TimedOutCall
+from embedq.workers.calling.timeout_monitor import Notifier
+from embedq.workers.claiming.claims import Claimer
+from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher
+from embedq.workers.claiming.shared_claims import SharedClaims
 from embedq.workers.supervision import MIN_BACKOFF_S, run_with_restart
-from embedq.workers.timed_out_calls import TimedOutCall
-from embedq.workers.timeout_monitor import Notifier
 
 #: Seconds that a handler with a Delivery has to react to its timeout.
 CANCEL_GRACE_S: Final = 1.0

@@ -33,9 +33,9 @@ from embedq.platform.processes import (
 )
 from embedq.platform.signals import CANCEL, KILL, send_signal
 from embedq.storage.disk.crashlog import parse_fatal_error
-from embedq.workers import worker_process
-from embedq.workers.cancellation_watch import INTERVAL_S, CancellationWatch
-from embedq.workers.worker_status import (
+from embedq.workers.calling.cancellation_watch import INTERVAL_S, CancellationWatch
+from embedq.workers.child import worker_process
+from embedq.workers.pools.worker_status import (
     CELLS,
     HaltFlag,
     Notification,

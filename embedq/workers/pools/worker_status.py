@@ -11,13 +11,13 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
 
-from embedq.catalogue import CATALOGUE, COUNTED
 from embedq.clock import SystemClock
-from embedq.events import Listener, Notice, check_listener
 from embedq.ipc.client.engine import RemoteEvents
 from embedq.platform.pipes import PipeEnd, read_available, send_frame
 from embedq.support.locks import new_lock
-from embedq.support.log_entries import LogEntry
+from embedq.telemetry.catalogue import CATALOGUE, COUNTED
+from embedq.telemetry.events import Listener, Notice, check_listener
+from embedq.telemetry.log_entries import LogEntry
 from embedq.workers.supervision import supervised_thread
 
 #: The number of values in `WorkerStatus`.

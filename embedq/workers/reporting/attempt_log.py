@@ -21,21 +21,21 @@ from embedq.broker.dispositions import (
     Snoozed,
     Suspended,
 )
-from embedq.broker.redaction import safe_redactor
+from embedq.broker.redaction.redaction import safe_redactor
 from embedq.broker.state import Lease
 from embedq.decisions import DeliveryOutcome
-from embedq.lifecycle import Outcome, Reason
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
-from embedq.propagation import common_headers, context_with, current_headers
 from embedq.support.locks import new_lock
-from embedq.support.log_entries import LogEntry, format_error
 from embedq.support.printable import escape_controls
 from embedq.support.spark_errors import OMISSION, has_spark_format, headline
-from embedq.workers.hooks import Hooks
-from embedq.workers.invocation import Invocation
+from embedq.telemetry.log_entries import LogEntry, format_error
+from embedq.telemetry.propagation import common_headers, context_with, current_headers
+from embedq.workers.calling.invocation import Invocation
+from embedq.workers.consumer.spec import ConsumerSpec
+from embedq.workers.hooks.hooks import Hooks
 from embedq.workers.outcomes import describe_error
-from embedq.workers.spec import ConsumerSpec
 
 _failures = logging.getLogger("embedq.attempts")
 _jobs = logging.getLogger("embedq.jobs")

@@ -11,11 +11,11 @@ from datetime import datetime
 from typing import ClassVar, Final, Literal, NamedTuple
 
 from embedq.platform.shell import is_closed_pipe
-from embedq.support.command_output import keep_root_handler
-from embedq.support.log_records import LOGGERS, redact_before_escaping, traceback_text
-from embedq.support.log_routing import TextHandler, is_printed
 from embedq.support.printable import escape_controls, log_text
-from embedq.workers.running_job import is_outcome, job_fields
+from embedq.telemetry.command_output import keep_root_handler
+from embedq.telemetry.log_records import LOGGERS, redact_before_escaping, traceback_text
+from embedq.telemetry.log_routing import TextHandler, is_printed
+from embedq.workers.reporting.running_job import is_outcome, job_fields
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 LEVEL_HELP: Final = (

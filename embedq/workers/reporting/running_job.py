@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from embedq.support.imports import imported_module
 
 if TYPE_CHECKING:
-    from embedq.broker.delivery import Delivery
+    from embedq.broker.settlement.delivery import Delivery
 
 
 class RunningJob(Protocol):

@@ -10,8 +10,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
-from embedq.workers.file_watcher import FileWatcher
 from embedq.workers.supervision import supervised_thread
+from embedq.workers.watching.file_watcher import FileWatcher
 
 #: Seconds without file events before a scan. Editors save files in several steps.
 DEBOUNCE_S: Final = 0.3

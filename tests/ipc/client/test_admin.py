@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from embedq.broker.staging import PlainBodies, Published, encode_messages as encode
+from embedq.broker.puts.staging import PlainBodies, Published, encode_messages as encode
 from embedq.errors import (
     InvalidOption,
     KeyRefused,

@@ -17,7 +17,6 @@ from embedq.broker.dispositions import ACK, RELEASED, AckWithResult
 from embedq.broker.state import Waiter
 from embedq.clock import SystemClock
 from embedq.errors import LimitExceeded, StaleLease, StoreClosed, UsageError
-from embedq.events import Notice
 from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEvents
 from embedq.ipc.client.handles import HeldLeases
@@ -27,6 +26,7 @@ from embedq.limits import LIMITS, MIB, Limits
 from embedq.message import Draft, draft
 from embedq.policy import QueuePolicy
 from embedq.storage.rows import Stored
+from embedq.telemetry.events import Notice
 from tests.ipc.client.connected import Client
 from tests.ipc.conftest import Host
 from tests.ipc.scripted import ScriptedHost, ScriptedHosts

@@ -10,7 +10,7 @@ import pytest
 
 from embedq import Broker, QueuePolicy
 from embedq.broker.dispositions import ACK
-from embedq.broker.encoding import plain_row
+from embedq.broker.puts.encoding import plain_row
 from embedq.errors import QueueFull, StoreClosed
 from embedq.ipc import protocol
 from embedq.ipc.client import held_calls

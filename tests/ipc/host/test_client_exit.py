@@ -14,14 +14,14 @@ import pytest
 
 from embedq import QueuePolicy
 from embedq.broker.host import open_engine
-from embedq.events import Notice
+from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.ipc import protocol
 from embedq.ipc.host import session_manager
 from embedq.ipc.progress.table import read_slots
 from embedq.ipc.protocol import WORKER_DIED, WorkerExit
 from embedq.ipc.runtime_dir import resolve_runtime_dir
-from embedq.lifecycle import Outcome, Reason
 from embedq.message import ErrorInfo
+from embedq.telemetry.events import Notice
 from tests.ipc.conftest import Host
 from tests.ipc.peer import done
 from tests.platforms import needs

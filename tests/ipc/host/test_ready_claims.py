@@ -9,9 +9,9 @@ from contextlib import closing, contextmanager, suppress
 
 import pytest
 
-from embedq.broker.large_bodies import LARGE_BODY_BYTES
+from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES
 from embedq.broker.limits.options import parse_limits
-from embedq.broker.retries import CrashTask
+from embedq.broker.settlement.retries import CrashTask
 from embedq.clock import SystemClock
 from embedq.errors import StoreBusy, StoreFull
 from embedq.ipc import protocol

@@ -10,14 +10,14 @@ import pytest
 from msgspec.structs import replace
 
 from embedq.broker.dispositions import ACK, RELEASED, Nack
-from embedq.broker.idempotence import RequestLog
+from embedq.broker.recovery.idempotence import RequestLog
 from embedq.broker.state import GroupState, Lease
+from embedq.envelope.lifecycle import Outcome
 from embedq.ipc import protocol
 from embedq.ipc.host.recovery import OrphanedDeliveries, classify_deliveries
 from embedq.ipc.host.session import Session
 from embedq.ipc.progress.table import Progress, ProgressTable, read_words
 from embedq.ipc.protocol import WorkerExit
-from embedq.lifecycle import Outcome
 from embedq.message import ErrorInfo
 from embedq.version import __version__
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from embedq.broker.claims.leases import counter_before
 from embedq.broker.engine import Engine
-from embedq.broker.idempotence import RequestLog
-from embedq.broker.leases import counter_before
+from embedq.broker.recovery.idempotence import RequestLog
 from embedq.broker.state import Lease
 from embedq.ipc import protocol
 from embedq.ipc.host import session as module

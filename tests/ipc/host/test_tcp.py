@@ -17,12 +17,12 @@ import pytest
 import zmq
 
 from embedq.errors import StoreBusy, StoreFailed
-from embedq.events import Notice
 from embedq.ipc import keys, protocol
 from embedq.ipc.client.dealer import DealerSocket
 from embedq.ipc.host.monitor import MonitorEvent
 from embedq.ipc.host.router import LOCAL, RouterSocket, TcpConfig
 from embedq.ipc.host.session_manager import SessionManager
+from embedq.telemetry.events import Notice
 from embedq.version import __version__
 from tests.ipc.conftest import Host
 from tests.ipc.peer import Peer, done

@@ -24,9 +24,9 @@ from itertools import count, cycle
 from pathlib import Path
 
 import embedq
-from embedq.app import host_preference
-from embedq.jobs import attempt
-from embedq.workers import prefetch
+from embedq.jobs.running import attempt
+from embedq.node import host_preference
+from embedq.workers.claiming import prefetch
 
 PUT_INTERVAL_S = 0.33
 PUTS_PER_WORKFLOW = 10

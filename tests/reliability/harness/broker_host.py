@@ -18,11 +18,11 @@ from pathlib import Path
 
 from embedq import Broker, Queue, RetryPolicy
 from embedq.app.options import QueueOptions
-from embedq.broker.acks import AckTask
 from embedq.broker.engine import Engine
+from embedq.broker.settlement.acks import AckTask
 from embedq.broker.state import Lease
 from embedq.storage.ops import Ack, Op
-from embedq.workers import prefetch
+from embedq.workers.claiming import prefetch
 from tests.reliability.harness.broker_workload import (
     DRAIN_OUTCOMES,
     OUTCOMES,

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 
-from embedq.broker.claim import ClaimTask
+from embedq.broker.claims.claim import ClaimTask
 from embedq.broker.engine import Engine
 from embedq.broker.state import GroupState, Lease, QueueState, Waiter
 from embedq.errors import EmbedqError

@@ -11,7 +11,7 @@ import time
 
 from embedq import Broker, Delivery
 from embedq.support.database_url import is_postgres_url
-from embedq.workers import permit_window, prefetch
+from embedq.workers.claiming import permit_window, prefetch
 from tests.workers.claim_sizes import open_tracker_before_prefetching
 
 FATAL = 50

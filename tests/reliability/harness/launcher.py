@@ -34,9 +34,9 @@ ROOT = Path(__file__).parents[3]
 BROKER_MODULES = (
     "embedq.app.batches",
     "embedq.app.broker",
-    "embedq.app.process_reporter",
+    "embedq.app.running.process_reporter",
     "embedq.broker.host",
-    "embedq.broker.redactor",
+    "embedq.broker.redaction.redactor",
     "embedq.ipc.client.engine",
     "embedq.ipc.host.progress_recovery",
     "embedq.ipc.client.dealer",
@@ -45,7 +45,7 @@ BROKER_MODULES = (
     "embedq.jobs.registry",
     "embedq.jobs.inspection.search",
     "embedq.workers.manager",
-    "embedq.workers.process_pool",
+    "embedq.workers.pools.process_pool",
     "tomllib",
 )
 _NUMBER = struct.Struct("i")

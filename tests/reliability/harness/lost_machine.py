@@ -10,7 +10,7 @@ import signal
 import sys
 
 from embedq import Broker
-from embedq.workers import prefetch
+from embedq.workers.claiming import prefetch
 
 FATAL = 150
 prefetch.PREFETCH_S = prefetch.HOLD_S = 1e6  # prefetching does not depend on the machine's speed

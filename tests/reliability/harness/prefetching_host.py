@@ -38,7 +38,7 @@ def main(path, kind, fatal=None, delay=None):
 
 
 def make_claim_sizes_deterministic(broker):
-    from embedq.workers import prefetch
+    from embedq.workers.claiming import prefetch
 
     prefetch.PREFETCH_S = prefetch.HOLD_S = 1e6
     capacity = prefetch.Prefetcher.capacity

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from embedq import Broker, Delivery, QueueFull, Reject, RetryPolicy, current_job
 from embedq.ipc.client.engine import RemoteEngine
-from embedq.workers import prefetch
+from embedq.workers.claiming import prefetch
 
 PROGRAM = json.loads(Path("program.json").read_text())
 IS_JOB = PROGRAM["kind"] == "job"

@@ -7,7 +7,7 @@ import json
 import msgspec
 import pytest
 
-from embedq.broker.redactor import ErrorRedactor, Redactor
+from embedq.broker.redaction.redactor import ErrorRedactor, Redactor
 from embedq_transports.zbus import registry
 
 SECRETS = {"Authorization": "Basic secret-1", "cOOkie": "s=secret-2"}

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
+from embedq.envelope.headers import CREDENTIAL_HEADERS
 from embedq.errors import InvalidName, LimitExceeded
-from embedq.headers import CREDENTIAL_HEADERS
 from embedq.limits import LIMITS
 from embedq.message import Draft, draft
 from embedq.names import to_wire

@@ -6,10 +6,10 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, router
 
-from embedq.app.outbox.sources import in_django_transaction
 from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.outbox.checks import check_transaction_mode
 from embedq.errors import InvalidOption
+from embedq.outbox.sources import in_django_transaction
 
 
 class _CurrentTransaction:

@@ -6,12 +6,12 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from embedq.app.broker import Broker
-from embedq.app.host_preference import prefer_sidecar
-from embedq.app.settings import parse_grace
 from embedq.contrib.django.conf import get_broker
 from embedq.errors import EmbedqError, InvalidOption
-from embedq.support.command_output import flush_printed_lines, keep_loggers_enabled
-from embedq.workers.console_log import (
+from embedq.node.host_preference import prefer_sidecar
+from embedq.node.settings import parse_grace
+from embedq.telemetry.command_output import flush_printed_lines, keep_loggers_enabled
+from embedq.workers.reporting.console_log import (
     LEVEL_HELP,
     LEVELS,
     ConsoleHandler,

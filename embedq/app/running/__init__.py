@@ -1,0 +1,1 @@
+"""The start and stop of a broker, and waiting for its queues."""

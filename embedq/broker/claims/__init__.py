@@ -1,0 +1,1 @@
+"""Delivery order, and the leasing of messages to consumers."""

@@ -1,0 +1,1 @@
+"""Periodic maintenance, and the expiry and removal of messages."""

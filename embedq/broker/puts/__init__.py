@@ -1,0 +1,1 @@
+"""Storing messages: single and batched puts, debouncing, staged writes and outbox rows."""

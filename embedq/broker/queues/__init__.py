@@ -1,0 +1,1 @@
+"""Queues and consumer groups: their declaration, positions and removal."""

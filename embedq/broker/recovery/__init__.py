@@ -1,0 +1,1 @@
+"""Recovery after a crash, and calls that a client resends."""

@@ -1,0 +1,1 @@
+"""Hiding secrets in errors, arguments and bodies."""

@@ -1,0 +1,1 @@
+"""Waiting for outstanding work, and detecting waits that cannot end."""

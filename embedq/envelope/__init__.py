@@ -1,0 +1,1 @@
+"""The parts of a message other than its body: its id, headers and state."""

@@ -1,0 +1,1 @@
+"""Batches: calls that are enqueued together and have one handle."""

@@ -1,0 +1,1 @@
+"""Declaring jobs and their calls: `Job`, names and unique keys."""

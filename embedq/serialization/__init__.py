@@ -1,0 +1,1 @@
+"""What `embedq.payload` needs for pydantic models, and the checks that encoding loses nothing."""

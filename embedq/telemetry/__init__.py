@@ -1,0 +1,1 @@
+"""Events, log records and the propagation of context variables."""

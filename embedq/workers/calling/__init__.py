@@ -1,0 +1,1 @@
+"""One call of a handler: its arguments, timeout, cancellation and settlement."""

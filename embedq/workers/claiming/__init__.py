@@ -1,0 +1,1 @@
+"""How a pool claims, prefetches and collects messages."""

@@ -1,0 +1,1 @@
+"""What Django and Sentry need in a worker."""

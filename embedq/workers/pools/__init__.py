@@ -1,0 +1,1 @@
+"""The pools that run a consumer on threads, as asyncio tasks or in worker processes."""

@@ -1,0 +1,1 @@
+"""Watching files, for `embedq dev` and `Queue.watch_folder`."""
