@@ -41,7 +41,7 @@ pytest.register_assert_rewrite(
     "tests.transports.tmq.commands",
     "tests.transports.tmq.dialect",
     "tests.workers.frozen_errors",
-    "tests.workflows.redrives",
+    "tests.jobs.workflows.redrives",
 )
 
 IN_CI = bool(os.environ.get("CI"))

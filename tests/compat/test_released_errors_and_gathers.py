@@ -9,8 +9,8 @@ import pytest
 
 from embedq.jobs.step_errors.stored_errors import decode_error
 from embedq.jobs.workflows.call_digest import calls_differ, digest_calls
+from tests.jobs.workflows.error_shapes import READER
 from tests.released import since
-from tests.workflows.error_shapes import READER
 
 pytestmark = pytest.mark.slow
 

@@ -967,7 +967,7 @@ def _(op: EndHold, state: State) -> None:
 class OracleStore:
     """Applies each commit to a copy of all tables, which makes it atomic but slow."""
 
-    workflows = None  # not modelled; see tests/workflows
+    workflows = None  # not modelled; see tests/jobs/workflows
     dead_jobs = None  # not modelled; see tests/jobs/test_model.py
     is_local = True
     is_lost = False

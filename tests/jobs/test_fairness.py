@@ -1,4 +1,4 @@
-"""`fair=True` on jobs and consumers. `tests/broker/test_fairness.py` has the model test."""
+"""`fair=True` on jobs and consumers. `tests/broker/limits/test_fairness.py` has the model test."""
 
 import threading
 from contextlib import nullcontext

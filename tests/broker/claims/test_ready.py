@@ -9,7 +9,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from embedq.broker.claims.ready import PRIORITY_LEVELS, Entry, ReadyIndex, Timeline
 from embedq.storage import tail
 from embedq.storage.rows import Chunk, DueChunk, Waiting
-from tests.broker.ready_machine import ReadyMachine
+from tests.broker.claims.ready_machine import ReadyMachine
 
 NOW = 100
 SETTINGS = settings(

@@ -21,7 +21,7 @@ from embedq.clock import VirtualClock
 from embedq.limits import LIMITS
 from embedq.message import draft
 from embedq.policy import QueuePolicy
-from tests.broker.limit_keys import keys_of, put
+from tests.broker.limits.limit_keys import keys_of, put
 from tests.broker.support import LEASE_S, Progress, die, open_test_engine, seqs
 
 

@@ -17,7 +17,7 @@ from embedq.limits import LIMITS
 from embedq.message import ErrorInfo
 from embedq.policy import QueuePolicy
 from embedq.storage.ops import OpenSession
-from tests.broker.limit_keys import keys_of, put
+from tests.broker.limits.limit_keys import keys_of, put
 from tests.broker.support import commit_together, die, open_test_engine, plain, seqs, wait
 
 

@@ -21,7 +21,7 @@ from embedq.jobs.encoding.step_codecs import step_codec
 from embedq.jobs.encoding.values import UNTYPED, result_codec
 from tests.cli.conftest import Command
 from tests.jobs.deploy import declare_in_worker
-from tests.jobs.generated_values import BERLIN, Color, exact_form
+from tests.jobs.encoding.generated_values import BERLIN, Color, exact_form
 from tests.processes import TIMEOUT_S
 from tests.web.api_harness import Api
 from tests.web.harness import TOKEN, Client
@@ -136,7 +136,7 @@ def test_enum_without_an_annotation_is_read_as_its_value_like_other_classes(
     broker = Broker("app.db")
     handle = broker.job(lambda: [Color.RED], name="color").enqueue()
     assert handle.result() == ["red"]
-    assert "`-> list[tests.jobs.generated_values.Color]`" in caplog.text
+    assert "`-> list[tests.jobs.encoding.generated_values.Color]`" in caplog.text
     corrected = Broker("app.db")
     corrected.job(returning(list[Color]), name="color")
     assert corrected.get_job(handle.id).result() == [Color.RED]

@@ -14,7 +14,7 @@ from typing_extensions import TypeAliasType
 import embedq
 from embedq import Broker, InvalidPayload, JobFailed
 from embedq.jobs.workflows.call_digest import digest_calls
-from tests.jobs.generated_values import BERLIN, START, Seasonal
+from tests.jobs.encoding.generated_values import BERLIN, START, Seasonal
 from tests.processes import TIMEOUT_S
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from embedq import Broker
 from embedq.jobs.encoding.results import decode_result, encode_result
 from embedq.jobs.encoding.signals import decode_signal, encode_signal
 from embedq.jobs.encoding.values import result_codec, type_codec
-from tests.jobs.generated_values import BERLIN, exact_form
+from tests.jobs.encoding.generated_values import BERLIN, exact_form
 from tests.processes import TIMEOUT_S
 
 MEMBERS = {

@@ -14,7 +14,7 @@ import embedq
 import embedq.web
 from embedq import Broker, InvalidPayload, JobFailed
 from tests.cli.conftest import Command
-from tests.jobs.generated_values import BERLIN
+from tests.jobs.encoding.generated_values import BERLIN
 from tests.processes import TIMEOUT_S
 from tests.web.api_harness import Api
 from tests.web.harness import TOKEN, Client

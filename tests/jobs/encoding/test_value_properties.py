@@ -12,7 +12,7 @@ from embedq.jobs.encoding.results import decode_result, encode_result, is_mismat
 from embedq.jobs.encoding.step_codecs import step_codec
 from embedq.jobs.encoding.values import UNTYPED, result_codec
 from embedq.support.stored_result import plain_json
-from tests.jobs.generated_values import Generator, exact_form
+from tests.jobs.encoding.generated_values import Generator, exact_form
 
 CASES = 400
 BLOCKS = [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 6))]

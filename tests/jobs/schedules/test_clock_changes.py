@@ -7,7 +7,7 @@ import pytest
 
 from embedq import Broker
 from embedq.broker.jobs.timetable import Timetable
-from tests.jobs.clock_changes import DAY, HOUR, clock_changes, expected_ticks
+from tests.jobs.schedules.clock_changes import DAY, HOUR, clock_changes, expected_ticks
 
 
 def ms(text):

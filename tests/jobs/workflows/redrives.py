@@ -1,7 +1,7 @@
 """Workflows that fail once, and the helpers that redrive them."""
 
 from embedq import RetryPolicy, first, gather, sleep, step
-from tests.workflows.conftest import Service
+from tests.jobs.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
 

@@ -10,10 +10,10 @@ import pytest
 
 from embedq import Broker, RetryPolicy, asleep, astep, await_for, current_job, step
 from embedq.jobs.workflows import task_scheduler, turns
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.simulated_work import work_for
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
-from tests.workflows.simulated_work import work_for
 
 
 @pytest.fixture

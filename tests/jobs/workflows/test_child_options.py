@@ -5,9 +5,9 @@ import re
 import pytest
 
 from embedq import JobFailed, gather
-from tests.workflows.conftest import Service
-from tests.workflows.deployments import Deployment
-from tests.workflows.redrives import redrive
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.deployments import Deployment
+from tests.jobs.workflows.redrives import redrive
 
 FINAL = """
     def job():

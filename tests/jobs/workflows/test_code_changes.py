@@ -7,10 +7,10 @@ from embedq import JobFailed
 from embedq.jobs.workflows import code_changes, concurrency, starts
 from embedq.jobs.workflows.code_digest import digest
 from tests.cli.conftest import Command
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.deployments import Deployment
+from tests.jobs.workflows.redrives import redrive
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
-from tests.workflows.deployments import Deployment
-from tests.workflows.redrives import redrive
 
 CHARGE = 'step("charge", do, "charge")'
 SHAPES = {

@@ -21,9 +21,9 @@ from embedq import (
 )
 from embedq.jobs.workflows import parked_waits, task_scheduler, turns
 from embedq.testing import Crash
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
 
 
 async def by_wait(branches):

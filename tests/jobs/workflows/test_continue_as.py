@@ -28,9 +28,9 @@ from embedq import (
 from embedq.jobs.workflows import workflow
 from embedq.storage import schema
 from embedq.testing import Sandbox
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.journals import rows
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
-from tests.workflows.journals import rows
 
 
 def test_job_keeps_its_id_its_parent_and_its_unread_signals(app, box):

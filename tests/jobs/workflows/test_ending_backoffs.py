@@ -9,10 +9,10 @@ import embedq.web
 from embedq import Broker, JobCancelled, step, wait_for
 from tests.cli.conftest import Command
 from tests.jobs.backoffs import DAILY
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.web.harness import TOKEN, Client
-from tests.workflows.conftest import Service
 
 
 @pytest.mark.usefixtures("sandbox_storage")

@@ -8,9 +8,9 @@ import pytest
 
 from embedq import RetryPolicy, StaleLease, astep, current_job, step
 from embedq.jobs.workflows import concurrency, failing, turns
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
 
 AT_ONCE = RetryPolicy(max_attempts=2, base=0.001, jitter="none")
 

@@ -19,8 +19,8 @@ from embedq import (
     step,
 )
 from embedq.testing import Crash
-from tests.workflows.conftest import Service
-from tests.workflows.redrives import ONCE, failed, redrive
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.redrives import ONCE, failed, redrive
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
 each_policy = pytest.mark.parametrize("policy", [None, ONCE], ids=["plain", "policy"])

@@ -22,7 +22,7 @@ from embedq import (
     wait_for,
 )
 from embedq.testing import Crash
-from tests.workflows.conftest import Service
+from tests.jobs.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
 

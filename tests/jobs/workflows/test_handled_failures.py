@@ -9,8 +9,8 @@ import embedq
 from embedq import JobFailed, Reject, first, gather, step, wait_for
 from embedq.storage.ops.workflows import MarkHandled
 from embedq.testing import Crash
-from tests.workflows.conftest import Service
-from tests.workflows.redrives import ONCE, WORK, failed, flaky_job, redrive
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.redrives import ONCE, WORK, failed, flaky_job, redrive
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
 

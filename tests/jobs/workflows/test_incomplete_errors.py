@@ -13,7 +13,7 @@ import pytest
 
 from embedq import JobFailed, RetryPolicy, astep, await_for, step, wait_for
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
-from tests.workflows.error_shapes import MIB, READER, Client, Refused, again
+from tests.jobs.workflows.error_shapes import MIB, READER, Client, Refused, again
 
 ONCE = RetryPolicy(max_attempts=1)
 _numbers = itertools.count()

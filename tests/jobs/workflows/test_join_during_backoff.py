@@ -7,8 +7,8 @@ import pytest
 
 from embedq import Broker, sleep, step
 from tests.jobs.backoffs import DAILY
+from tests.jobs.workflows.conftest import Service
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
 
 
 def upload():

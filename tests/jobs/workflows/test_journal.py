@@ -27,9 +27,9 @@ from embedq import (
 from embedq.jobs.workflows import async_steps, concurrency, journal
 from embedq.storage.read import journal as journal_queries
 from embedq.testing import Crash, Sandbox
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.journals import gather_in_two_runs, rows
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
-from tests.workflows.journals import gather_in_two_runs, rows
 
 ONCE = RetryPolicy(max_attempts=1)
 

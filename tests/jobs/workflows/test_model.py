@@ -6,9 +6,9 @@ EMBEDQ_TEST_LONG=1 runs 3,000 seeds.
 import pytest
 
 from tests import storages
+from tests.jobs.workflows.model.faults import FAULTS
+from tests.jobs.workflows.model.scenarios import Mismatch, build, check
 from tests.reliability.model_settings import LONG, silence  # noqa: F401
-from tests.workflows.model.faults import FAULTS
-from tests.workflows.model.scenarios import Mismatch, build, check
 
 SEEDS = sorted({*range(3_000 if LONG else 50), *(fault.seed for fault in FAULTS.values())})
 

@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 
 from tests import released, storages
+from tests.jobs.workflows.model.concurrency.execution import check_in_sandbox, check_on_pool
+from tests.jobs.workflows.model.concurrency.faults import FAULTS
+from tests.jobs.workflows.model.concurrency.generator import generate, with_heartbeats
+from tests.jobs.workflows.model.concurrency.invariants import Violation
 from tests.processes import TIMEOUT_S
-from tests.workflows.model.concurrency.execution import check_in_sandbox, check_on_pool
-from tests.workflows.model.concurrency.faults import FAULTS
-from tests.workflows.model.concurrency.generator import generate, with_heartbeats
-from tests.workflows.model.concurrency.invariants import Violation
 
 SCALE = 20 if storages.LONG else 1
 #: The programs that share one broker. They compete for its workers and its writer.
@@ -57,7 +57,7 @@ SUSPEND = """
 import sys
 import embedq
 sys.path.append({root!r})
-from tests.workflows.model.concurrency.execution import suspend
+from tests.jobs.workflows.model.concurrency.execution import suspend
 print(embedq.__version__, suspend({release!r}, {seeds!r}, {directory!r}))
 """
 

@@ -10,8 +10,8 @@ from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.starts import Start
 from embedq.testing import Sandbox
 from tests import storages
+from tests.jobs.workflows.model.evolution import explore
 from tests.reliability.model_settings import LONG, silence  # noqa: F401
-from tests.workflows.model.evolution import explore
 
 
 @pytest.mark.usefixtures("sandbox_storage", "short_waits")

@@ -19,11 +19,11 @@ from embedq import (
 )
 from embedq.cli.exits import Exit
 from tests.cli.conftest import Command
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 from tests.web.browser import open_page
 from tests.web.harness import TOKEN, Client, links, text_of
-from tests.workflows.conftest import Service
 
 MARKUP = '"><script>alert(1)</script>'
 ONCE = embedq.RetryPolicy(max_attempts=1)

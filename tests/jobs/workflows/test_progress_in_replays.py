@@ -4,7 +4,7 @@ import pytest
 
 from embedq import asleep, current_job, sleep, step
 from embedq.broker.admin import Admin
-from tests.workflows.conftest import Service
+from tests.jobs.workflows.conftest import Service
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ import pytest
 
 from embedq import JobFailed, RetryPolicy
 from embedq.jobs.workflows import starts
-from tests.workflows.conftest import Service
-from tests.workflows.deployments import Deployment
-from tests.workflows.redrives import failed, redrive
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.deployments import Deployment
+from tests.jobs.workflows.redrives import failed, redrive
 
 FIX = ('"bug"', '"fix"')
 FAN_OUTS = {

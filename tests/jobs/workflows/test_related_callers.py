@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from embedq import JobFailed, astep, current_job, step
+from tests.jobs.workflows.conftest import Service
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
 

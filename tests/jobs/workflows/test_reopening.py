@@ -20,8 +20,8 @@ from embedq import (
     step,
     wait_for,
 )
-from tests.workflows.conftest import Service
-from tests.workflows.redrives import ONCE, WORK, failed, flaky_job, redrive
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.redrives import ONCE, WORK, failed, flaky_job, redrive
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
 

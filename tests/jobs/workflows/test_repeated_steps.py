@@ -7,8 +7,8 @@ import pytest
 
 import embedq
 from embedq import InvalidOption, JobCancelled, Reject, RetryPolicy, sleep, step, wait_for
-from tests.workflows.conftest import Service
-from tests.workflows.redrives import ONCE, failed, redrive
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.redrives import ONCE, failed, redrive
 
 pytestmark = pytest.mark.usefixtures("sandbox_storage")
 

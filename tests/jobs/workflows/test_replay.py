@@ -21,9 +21,9 @@ from embedq import (
     wait_for,
 )
 from embedq.testing import Crash
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
 

@@ -10,7 +10,7 @@ from embedq import Broker, JobFailed, RetryPolicy, asleep, astep, sleep, step
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.substitutions import Substitutions
 from embedq.testing import Sandbox
-from tests.workflows.error_shapes import (
+from tests.jobs.workflows.error_shapes import (
     KINDS,
     MIB,
     OPERATIONS,

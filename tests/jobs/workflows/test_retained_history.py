@@ -15,10 +15,10 @@ from embedq.storage.read import browse, scan
 from embedq.storage.read.readonly import ReadOnlyStore
 from embedq.storage.salvage import salvage
 from tests.cli.conftest import Command
+from tests.jobs.workflows.subscription import HISTORY, Subscription
 from tests.processes import TIMEOUT_S
 from tests.storage.scans import everything
 from tests.web.harness import TOKEN, Client, crawl, text_of
-from tests.workflows.subscription import HISTORY, Subscription
 
 
 @pytest.fixture

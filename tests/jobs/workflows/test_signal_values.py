@@ -16,7 +16,7 @@ from embedq.jobs.encoding.signals import decode_signal, encode_signal
 from embedq.jobs.encoding.values import UNTYPED, type_codec
 from embedq.jobs.inspection import actions
 from embedq.limits import LIMITS
-from tests.jobs.generated_values import BERLIN, START, Generator, Seasonal, exact_form
+from tests.jobs.encoding.generated_values import BERLIN, START, Generator, Seasonal, exact_form
 from tests.processes import TIMEOUT_S
 
 VALUE = {7: b"a", "price": (Decimal("1.50"), {START})}

@@ -22,9 +22,9 @@ from embedq import (
     step,
 )
 from embedq.testing import Crash
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
 
 ONCE = RetryPolicy(max_attempts=1)
 THRICE = RetryPolicy(max_attempts=3, base="1m", jitter="none")

@@ -27,8 +27,8 @@ from embedq import JobFailed, Retry
 from embedq.jobs.step_errors.omitted import Reader
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from embedq.jobs.workflows.waits import JobSuspended
+from tests.jobs.workflows.error_shapes import MIB, READER, Refused, again, refuse
 from tests.processes import TIMEOUT_S
-from tests.workflows.error_shapes import MIB, READER, Refused, again, refuse
 
 
 class Code(enum.Enum):

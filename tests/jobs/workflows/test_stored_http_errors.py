@@ -13,7 +13,7 @@ import trustme
 
 from embedq.jobs.step_errors import error_encoder
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
-from tests.workflows.error_shapes import MIB, READER, Refused, again
+from tests.jobs.workflows.error_shapes import MIB, READER, Refused, again
 
 HEAD = (
     b"HTTP/1.1 429 Slow Down\r\nContent-Type: text/plain; charset=latin-1\r\n"

@@ -15,9 +15,9 @@ from asgiref.sync import sync_to_async
 from embedq import JobFailed, RetryPolicy, asleep, astep, await_for, current_job, step
 from embedq.jobs.workflows import thread_steps, turns
 from embedq.jobs.workflows.journal import Journal
+from tests.jobs.workflows.conftest import Service
+from tests.jobs.workflows.simulated_work import work_for
 from tests.processes import TIMEOUT_S
-from tests.workflows.conftest import Service
-from tests.workflows.simulated_work import work_for
 
 
 async def order_of(*branches):

@@ -16,9 +16,9 @@ from embedq.broker.jobs import suspension
 from embedq.jobs.workflows import parked_waits
 from embedq.workers.pools import task_pool
 from tests.jobs.deploy import declare_in_worker, deploy, folder
+from tests.jobs.workflows.conftest import Service
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S, kill
-from tests.workflows.conftest import Service
 
 #: The options with which a queue runs one call at a time.
 LIMITS = {

@@ -28,7 +28,7 @@ from embedq import (
 )
 from embedq.storage.read import workflows
 from embedq.testing import Sandbox
-from tests.workflows.journals import gather_in_two_runs
+from tests.jobs.workflows.journals import gather_in_two_runs
 
 ONCE = RetryPolicy(max_attempts=1)
 with_transaction = None

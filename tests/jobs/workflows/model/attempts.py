@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from embedq import Reject, Retry
-from tests.workflows.model.world import START
+from tests.jobs.workflows.model.world import START
 
 ENDED = ("succeeded", "failed", "cancelled")
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from embedq import RetryPolicy
 from embedq.testing import Crash
-from tests.workflows.deployments import Deployment
+from tests.jobs.workflows.deployments import Deployment
 
 ROUNDS = 12
 

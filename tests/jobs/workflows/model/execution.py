@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import embedq
-from tests.workflows.model.world import ROOT, START, Status, World
+from tests.jobs.workflows.model.world import ROOT, START, Status, World
 
 
 class SandboxExecution:

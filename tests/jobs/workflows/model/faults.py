@@ -1,6 +1,6 @@
 """Faults to plant in embedq, each with a seed that detects it.
 
-After a change to the generator, `python -m tests.workflows.model.faults` prints new seeds.
+After a change to the generator, `python -m tests.jobs.workflows.model.faults` prints new seeds.
 """
 
 import logging
@@ -18,7 +18,7 @@ from embedq.storage import descendants
 from embedq.storage.ops.journal import Continue
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.workflow_tracker import WorkflowTracker
-from tests.workflows.model.scenarios import Mismatch, build, check
+from tests.jobs.workflows.model.scenarios import Mismatch, build, check
 
 
 class Fault(NamedTuple):

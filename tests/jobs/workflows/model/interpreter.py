@@ -11,8 +11,8 @@ from functools import partial
 
 from embedq import JobCancelled, JobFailed, Reject
 from embedq.testing import Crash
-from tests.workflows.model.attempts import ENDED, Attempt, Journal, Outcome, Stopped, to_ms
-from tests.workflows.model.world import ROOT, Status, World
+from tests.jobs.workflows.model.attempts import ENDED, Attempt, Journal, Outcome, Stopped, to_ms
+from tests.jobs.workflows.model.world import ROOT, Status, World
 
 MAX_CRASHES = 3
 

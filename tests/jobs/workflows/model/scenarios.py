@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import embedq
 from embedq.testing import Sandbox
-from tests.workflows.model.attempts import ENDED
-from tests.workflows.model.execution import SandboxExecution
-from tests.workflows.model.interpreter import Interpreter
-from tests.workflows.model.programs import Program, duration, generate
-from tests.workflows.model.world import ROOT, START
+from tests.jobs.workflows.model.attempts import ENDED
+from tests.jobs.workflows.model.execution import SandboxExecution
+from tests.jobs.workflows.model.interpreter import Interpreter
+from tests.jobs.workflows.model.programs import Program, duration, generate
+from tests.jobs.workflows.model.world import ROOT, START
 
 MAX_ROUNDS = 14
 

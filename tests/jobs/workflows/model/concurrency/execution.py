@@ -10,11 +10,11 @@ import pytest
 import embedq
 from embedq.testing import Sandbox
 from tests.jobs.deploy import deploy
+from tests.jobs.workflows.model.concurrency import invariants, jobs
+from tests.jobs.workflows.model.concurrency.generator import generate
+from tests.jobs.workflows.model.concurrency.log import read_logs
+from tests.jobs.workflows.model.concurrency.statements import SECRET_PATTERN
 from tests.processes import TIMEOUT_S
-from tests.workflows.model.concurrency import invariants, jobs
-from tests.workflows.model.concurrency.generator import generate
-from tests.workflows.model.concurrency.log import read_logs
-from tests.workflows.model.concurrency.statements import SECRET_PATTERN
 
 #: The rounds between the first blocked job and the cancellation, so that others can block too.
 BLOCKED_ROUNDS = 8

@@ -15,9 +15,9 @@ from embedq.storage import descendants
 from embedq.storage.read import journal
 from embedq.storage.read.workflows import Winner
 from embedq.support import awaiting
-from tests.workflows.model.concurrency import invariants, statements as s
-from tests.workflows.model.concurrency.generator import Program
-from tests.workflows.model.faults import Fault as SequentialFault
+from tests.jobs.workflows.model.concurrency import invariants, statements as s
+from tests.jobs.workflows.model.concurrency.generator import Program
+from tests.jobs.workflows.model.faults import Fault as SequentialFault
 
 
 class Fault(NamedTuple):

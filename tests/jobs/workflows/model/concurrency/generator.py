@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass, field, replace
 
-from tests.workflows.model.concurrency import statements as s
+from tests.jobs.workflows.model.concurrency import statements as s
 
 MAX_JOBS = 6
 MAX_DEPTH = 3

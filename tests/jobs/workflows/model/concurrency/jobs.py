@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import embedq
 from tests.jobs.deploy import declare_in_worker
-from tests.workflows.model.concurrency.log import Log
-from tests.workflows.model.concurrency.statements import RETRY, ProviderError
+from tests.jobs.workflows.model.concurrency.log import Log
+from tests.jobs.workflows.model.concurrency.statements import RETRY, ProviderError
 
 #: The declared jobs, by `Job.is_concurrent`.
 declared = {}
