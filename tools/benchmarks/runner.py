@@ -49,6 +49,7 @@ SUITES = (
     "clients",
     "job_features",
     "watch",
+    "interfaces",
     "migration",
     "growth",
     *POSTGRES_SUITES,
