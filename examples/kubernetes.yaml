@@ -1,4 +1,4 @@
-# One worker with its database on a persistent volume. See docs/kubernetes.md.
+# One worker with its database on a persistent volume. See docs/deployment.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

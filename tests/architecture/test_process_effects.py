@@ -1,4 +1,4 @@
-"""A stopped broker leaves only the effects that docs/reference/process-effects.md lists."""
+"""A stopped broker leaves only the effects that docs/reference/processes.md lists."""
 
 import json
 import os
@@ -201,5 +201,5 @@ def test_only_the_documented_effects_remain_after_stop(setup, program, expected,
     assert found == expected, (
         f"the process has the unexpected effects {dict(Counter(found) - Counter(expected))}, and "
         f"lacks the expected effects {dict(Counter(expected) - Counter(found))}. If the change is "
-        "intended, update this test and docs/reference/process-effects.md."
+        "intended, update this test and docs/reference/processes.md."
     )

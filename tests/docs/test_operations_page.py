@@ -1,4 +1,4 @@
-"""The service, tables and numbers in docs/operations.md match the implementation."""
+"""The manual's service, and the tables and numbers in docs/operations.md, match the code."""
 
 import json
 import os
@@ -17,7 +17,8 @@ from embedq.storage.disk.files import prepare
 from embedq.storage.disk.space import DiskSpace, minimum_bytes
 from embedq.telemetry.catalogue import CATALOGUE
 from tests.cli.harness import mode_of
-from tests.docs.markdown import ROOT, blocks
+from tests.docs.deployment_page import only_block
+from tests.docs.markdown import ROOT
 from tests.platforms import needs
 from tests.processes import PYTHONPATH, lines_until
 
@@ -37,10 +38,10 @@ def first_column(heading):
 
 @pytest.fixture
 def service(path):
-    """The page's service, after it has handled one message."""
+    """The service in docs/deployment.md, after it has handled one message."""
     with Broker(path) as broker:
         broker.queue("orders", str).put("teapot")
-    (source,) = [block.text for block in blocks(PAGE) if block.info == "python no-run"]
+    source = only_block("python no-run")
     with subprocess.Popen(
         [sys.executable, "-W", "error", "-c", source],
         env={**os.environ, "PYTHONPATH": PYTHONPATH, "EMBEDQ_PATH": str(path)},

@@ -111,7 +111,7 @@ def uvicorn_of_the_guide():
             id="hypercorn",
             marks=pytest.mark.skipif(
                 sys.version_info >= (3, 12),
-                reason="only on Python 3.11; see docs/reference/signals.md",
+                reason="only on Python 3.11; see docs/reference/processes.md",
             ),
         ),
         pytest.param(ASGI + WORKER, [*GUNICORN, "-k", "shop.Worker"], id="gunicorn"),

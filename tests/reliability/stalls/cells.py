@@ -151,7 +151,7 @@ class Cell:
 
     @property
     def permits_repeats(self) -> bool:
-        """Whether the host disconnects the process that runs the jobs (reference/signals.md).
+        """Whether the host disconnects the process that runs the jobs (reference/processes.md).
 
         On the route through the database, a suspended process keeps its jobs for longer than any
         stall (reference/postgresql.md).
