@@ -13,18 +13,13 @@ from sphinx.application import Sphinx
 
 #: The sections of the sidebar and their pages, relative to docs/. Every page must be listed.
 NAVIGATION = {
-    "Introduction": "getting-started choosing migrating guarantees ../examples/README README",
+    "Introduction": "getting-started migrating guarantees ../examples/README README",
     "Jobs": """
-        jobs retries finding-jobs schedules workflows rate-limits outbox testing frameworks
-        django-tasks recipes
+        jobs retries finding-jobs schedules workflows rate-limits outbox testing frameworks recipes
     """,
-    "Queues": "queues producing consumers message-bodies",
-    "Production": """
-        deployment kubernetes configuration postgresql shutdown security performance windows
-    """,
-    "Operations": """
-        dashboard operations monitoring logging import-export backup-and-recovery upgrading
-    """,
+    "Queues": "queues consumers",
+    "Production": "deployment configuration postgresql security performance",
+    "Operations": "dashboard operations monitoring import-export backup-and-recovery upgrading",
     "Network": "http-api listeners protocols/* ../transports/README",
     "Spark": "spark spark-jobs streams spark-pipelines",
     "Reference": "reference/api reference/cli reference/*",

@@ -27,9 +27,9 @@ RUNNABLE = [
 ]
 OUTPUT = "output"
 FIGURE = re.compile(r"(?<![\d.,])\d+[.,]\d+(?![.,]?\d)")
-#: By folder, without the generated pages and the upgrade history.
-WORD_LIMITS = {"docs": 34_000, "docs/reference": 32_000}
-UPGRADE_HISTORY = "upgrading.md"
+#: By folder, without the generated pages and the upgrade guide.
+WORD_LIMITS = {"docs": 34_000, "docs/reference": 21_000}
+UPGRADE_GUIDE = "upgrading.md"
 GENERATED = "<!-- Generated from"
 SHELL = {"console", "sh", "shell", "bash"}
 
@@ -169,7 +169,7 @@ def test_the_index_lists_every_guide_and_reference_page() -> None:
 
 @pytest.mark.parametrize(("folder", "limit"), WORD_LIMITS.items())
 def test_pages_are_within_the_word_limit(folder: str, limit: int) -> None:
-    paths = [path for path in ROOT.glob(f"{folder}/*.md") if path.name != UPGRADE_HISTORY]
+    paths = [path for path in ROOT.glob(f"{folder}/*.md") if path.name != UPGRADE_GUIDE]
     texts = [path.read_text("utf-8") for path in paths]
     words = sum(len(text.split()) for text in texts if GENERATED not in text)
     assert words <= limit, (

@@ -1,6 +1,6 @@
 """The attempt limits of a group's messages that store no limit of their own.
 
-`AttemptLimits` applies `docs/reference/retries.md`. `declared_limits` combines the limits
+`AttemptLimits` applies `docs/retries.md`. `declared_limits` combines the limits
 of a group's consumers, and stores the result.
 """
 
