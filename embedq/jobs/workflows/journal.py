@@ -8,10 +8,11 @@ from collections import deque
 from collections.abc import Container
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from embedq.broker.settlement.delivery import Delivery
 from embedq.clock import SystemClock, to_ms
 from embedq.decisions import Retry, Snooze
 from embedq.jobs.running.attempt import call_store, write_fenced
@@ -31,9 +32,6 @@ from embedq.storage.read.journal import Cause, StepError, StoredCode
 from embedq.storage.read.workflows import WaitRecord
 from embedq.support.locks import new_lock
 
-if TYPE_CHECKING:
-    from embedq.jobs.workflows.waits import Waits
-
 _log = logging.getLogger("embedq.jobs")
 
 #: A warning is logged when a journal reaches this number of entries.
@@ -45,10 +43,21 @@ _BATCH_BYTES: Final = 4 << 20
 
 
 class Journal:
-    """The stored outcomes of a job, which one request loads for the whole run."""
+    """The stored outcomes of a job, which one request loads for the whole run.
 
-    def __init__(self, run: Waits, started: float, *, is_async: bool) -> None:
-        self._started, delivery = started, run.delivery
+    The run adds the name of each step and wait that it reaches to `used`.
+    """
+
+    def __init__(
+        self,
+        delivery: Delivery[Any],
+        function: object,
+        used: set[str],
+        started: float,
+        *,
+        is_async: bool,
+    ) -> None:
+        self._started = started
         self._delivery, backend = delivery, delivery.backend
         load = partial(backend.admin.job_journal, with_order=is_async)
         stored = call_store(delivery, load, delivery.seq)
@@ -114,8 +123,8 @@ class Journal:
         self.callers = Callers()
         self.receipts = Receipts(self.callers)
         self.resumed = ResumedCallers(self.callers)
-        self.code = CodeRecord(self.state.code, run.function, has_entries=stored.has_entries)
-        self._has_entries, self._used = stored.has_entries, run.used
+        self.code = CodeRecord(self.state.code, function, has_entries=stored.has_entries)
+        self._has_entries, self._used = stored.has_entries, used
         #: The steps that have failed and the waits that were cancelled, whose names are free.
         self.left: set[str] = set()
         #: The steps whose function this run has called, and that have no result.

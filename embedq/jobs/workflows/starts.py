@@ -5,32 +5,49 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final, NoReturn, Protocol
 
 from embedq.errors import UsageError
 from embedq.jobs.workflows.callers import Caller
-from embedq.jobs.workflows.concurrency import enclosing_steps, pauses_until
+from embedq.jobs.workflows.concurrency import RunningStep, enclosing_steps, pauses_until
+from embedq.jobs.workflows.journal import Journal
 from embedq.support.humanize import pluralize
-
-if TYPE_CHECKING:
-    from embedq.jobs.workflows.waits import Waits
 
 #: How long a thread waits for the other threads of its job to replay their finished steps.
 OTHER_THREADS_S: Final = 2.0
 _NAMES_SHOWN: Final = 3
 
 
-def enclosing_names(waits: Waits) -> list[str]:
+class Run(Protocol):
+    """The part of `Waits` that the checks of a start use."""
+
+    running: set[RunningStep]
+    origins: list[list[FrameType]]
+
+    @property
+    def journal(self) -> Journal:
+        """The job's journal."""
+
+    @property
+    def job_id(self) -> str:
+        """The id of the job."""
+
+    def refuse(self, error: Exception) -> NoReturn:
+        """Fail the job with `error`."""
+
+
+def enclosing_names(run: Run) -> list[str]:
     """Return the names of the steps that contain the caller, the outermost first."""
-    return [each.name for each in enclosing_steps(waits.running)]
+    return [each.name for each in enclosing_steps(run.running)]
 
 
-def _note_code(waits: Waits, caller: Caller) -> bool:
+def _note_code(run: Run, caller: Caller) -> bool:
     """Record the code of a caller. Return whether all of it was stored."""
-    code = waits.journal.code
-    while waits.origins:
+    code = run.journal.code
+    while run.origins:
         with suppress(IndexError):  # another thread has taken it
-            code.note(waits.origins.pop())
+            code.note(run.origins.pop())
     return code.note(caller.frames + caller.outer_frames)
 
 
@@ -45,13 +62,13 @@ def _lost_journal(name: str) -> UsageError:
     )
 
 
-def _check_former_names(waits: Waits, name: str) -> None:
+def _check_former_names(run: Run, name: str) -> None:
     """Fail an imported job that has stored a step or wait under a name with its former id."""
-    journal = waits.journal
+    journal = run.journal
     if journal.state.code.is_accepted or journal.has_entry(name):
         return
     for former_id in journal.former_ids:
-        former = name.replace(waits.job_id, former_id)
+        former = name.replace(run.job_id, former_id)
         if former != name and (journal.has_entry(former) or journal.has_wait(former)):
             error = UsageError(
                 f"the job was imported and has a new id, so its step or wait {former!r} is now "
@@ -59,28 +76,28 @@ def _check_former_names(waits: Waits, name: str) -> None:
                 hint="let this job use the former name and redrive it; to run the step or wait "
                 "again, redrive the job with --accept-changes",
             )
-            waits.refuse(error)
+            run.refuse(error)
 
 
 class Start:
     """A step or wait that the caller starts. The caller's journal must be loaded."""
 
     def __init__(
-        self, waits: Waits, name: str, enclosing: Collection[str], *, is_sleep: bool = False
+        self, run: Run, name: str, enclosing: Collection[str], *, is_sleep: bool = False
     ) -> None:
-        self._waits, self._name, self._enclosing = waits, name, enclosing
-        journal = waits.journal
+        self._run, self._name, self._enclosing = run, name, enclosing
+        journal = run.journal
         if journal.state.code.is_journal_lost:
-            waits.refuse(_lost_journal(name))
+            run.refuse(_lost_journal(name))
         if journal.former_ids:
-            _check_former_names(waits, name)
+            _check_former_names(run, name)
         caller = journal.callers.current()
         self._is_thread = caller.is_thread
         if not is_sleep:
             names = {name, *enclosing}
             journal.note_handled(journal.receipts.take(caller, names))
             journal.note_handled(journal.receipts.handed_over(caller, names))
-        _note_code(waits, caller)
+        _note_code(run, caller)
         journal.resumed.note_start(caller, name)
         self._is_resumed = False
         if not journal.code.is_current:
@@ -94,7 +111,7 @@ class Start:
 
     def is_allowed(self) -> bool:
         """Return whether the step or wait cannot be a replacement for a finished one."""
-        journal = self._waits.journal
+        journal = self._run.journal
         if not journal.code.is_changed or journal.unreached.is_known(self._name):
             return True
         if self._is_resumed or self._name in journal.state.code.unfinished:
@@ -103,12 +120,12 @@ class Start:
 
     def check(self, *, can_wait: bool = False) -> None:
         """Fail the job unless `is_allowed`. With `can_wait`, other threads get some time first."""
-        journal = self._waits.journal
+        journal = self._run.journal
         if can_wait or self._is_thread:
             for seconds in pauses_until(self.is_allowed, OTHER_THREADS_S):
                 time.sleep(seconds)
         if not self.is_allowed():
-            self._waits.refuse(self._error())
+            self._run.refuse(self._error())
         if journal.code.is_changed:
             is_caught_up = not journal.unreached.finished(self._enclosing)
             is_caught_up = is_caught_up and not journal.unreached.is_known(self._name)
@@ -118,7 +135,7 @@ class Start:
             journal.adopt_code(self._enclosing)
 
     def _error(self) -> UsageError:
-        names = self._waits.journal.unreached.finished(self._enclosing)
+        names = self._run.journal.unreached.finished(self._enclosing)
         shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
         if others := len(names[_NAMES_SHOWN:]):
             shown += f" and {pluralize(others, 'other')}"
@@ -130,13 +147,13 @@ class Start:
         )
 
 
-def patch_applies(waits: Waits, name: str) -> bool:
+def patch_applies(run: Run, name: str) -> bool:
     """Return the stored answer of `patched`, or decide it."""
-    journal = waits.journal
+    journal = run.journal
     if (answer := journal.patch(name)) is None:
         # If the same code had passed this point, it would have stored an answer.
-        is_same_code = _note_code(waits, journal.callers.current())
+        is_same_code = _note_code(run, journal.callers.current())
         is_same_code = is_same_code and not journal.code.has_other_entries
-        is_new = is_same_code or not journal.has_got_further(enclosing_names(waits))
+        is_new = is_same_code or not journal.has_got_further(enclosing_names(run))
         answer = journal.note_patch(name, applies=is_new)
     return answer

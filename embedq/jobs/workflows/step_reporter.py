@@ -8,24 +8,30 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Protocol
 
 from embedq.broker.backend import Backend
 from embedq.broker.jobs.running_steps import StepReport
+from embedq.broker.settlement.delivery import Delivery
 from embedq.clock import SystemClock, to_ms
 from embedq.errors import EmbedqError
+from embedq.jobs.workflows.concurrency import RunningStep
 from embedq.storage.read.timeline import LATEST_ENTRIES
 from embedq.support.locks import new_rlock
 from embedq.workers.reporting.running_job import RUNNING_JOBS
 from embedq.workers.supervision import supervised_thread
 
-if TYPE_CHECKING:
-    from embedq.jobs.workflows.waits import Waits
-
 #: Reports are repeated at this interval, so that a new host gets them too.
 INTERVAL_S: Final = 0.5
 #: A step is reported once it has run for this long.
 _SHORTEST_MS: Final = 100
+
+
+class ReportedRun(Protocol):
+    """The part of `Waits` that a report describes."""
+
+    delivery: Delivery[Any]
+    running: set[RunningStep]
 
 
 class StepReporter:
@@ -57,7 +63,7 @@ class StepReporter:
             thread.join(INTERVAL_S)  # it can be waiting for an unresponsive host
 
     def _run(self, stopped: threading.Event) -> None:
-        reported: set[Waits] = set()
+        reported: set[ReportedRun] = set()
         while not stopped.wait(INTERVAL_S):  # an application's test can mock `time.sleep`
             with self._lock:
                 if self._current is None or self._current[1] is not stopped:
@@ -68,11 +74,11 @@ class StepReporter:
             reported = _report(runs, reported)
 
 
-def _runs() -> list[Waits]:
+def _runs() -> list[ReportedRun]:
     return [job.used_waits for job in list(RUNNING_JOBS) if job.used_waits]
 
 
-def _report(runs: list[Waits], reported: set[Waits]) -> set[Waits]:
+def _report(runs: list[ReportedRun], reported: set[ReportedRun]) -> set[ReportedRun]:
     """Report the runs that have running steps, or had some before. Return the former."""
     by_backend: dict[Backend, list[StepReport]] = {}
     with_steps = set()
@@ -91,7 +97,7 @@ def _report(runs: list[Waits], reported: set[Waits]) -> set[Waits]:
     return with_steps
 
 
-def _running_steps(run: Waits) -> dict[str, int]:
+def _running_steps(run: ReportedRun) -> dict[str, int]:
     """Return the milliseconds for which the longest steps of a run have been running."""
     now = SystemClock.monotonic()
     calls = sorted((at, step.name) for step in list(run.running) if (at := step.called_at))
