@@ -1,68 +1,21 @@
-"""Calls of jobs that are not enqueued yet."""
+"""The checks and the grouping of calls that are stored in one commit."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
-
-import msgspec
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
-from embedq.jobs.handle import JobHandle
+from embedq.jobs.declaring.job import JobCall, put_options
 from embedq.limits import Limits
-from embedq.telemetry.propagation import Captured, with_headers
 
 if TYPE_CHECKING:
-    from embedq.jobs.declaring.job import AnyJob
     from embedq.jobs.registry import Jobs
-else:
 
-    class AnyJob(Protocol):
-        """A placeholder for `get_type_hints`. `object` would make `JobCall` a JSON type."""
-
-
-R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
 _job, _body, _options, _context = map(attrgetter, ("job", "body", "options", "context"))
-
-
-class JobCall(msgspec.Struct, Generic[R], frozen=True, eq=False):
-    """A job with its arguments and options, returned by `Job.call`.
-
-    Later changes to the arguments or to the propagated variables have no effect. A variable that
-    was unset is read at the enqueue, from which a `delay` or `ttl` is also measured.
-
-    Attributes:
-        job: The job.
-        body: The message body.
-        options: The options of `Queue.put`.
-        context: The header name and the value of each propagated variable that was set.
-    """
-
-    job: AnyJob
-    body: bytes
-    options: Mapping[str, Any]
-    context: Captured = ()
-
-    def enqueue(self) -> JobHandle[R]:
-        """Store the call and return its `JobHandle` once the call is durable."""
-        job, body = self.job, msgspec.Raw(self.body)
-        return job.producer.put(job.queue, body, put_options(self), job.transaction)
-
-    async def aenqueue(self) -> JobHandle[R]:
-        """Async variant of `enqueue`."""
-        job, body = self.job, msgspec.Raw(self.body)
-        return await job.producer.aput(job.queue, body, put_options(self), job.transaction)
-
-    def __repr__(self) -> str:
-        return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
-
-
-def put_options(call: JobCall[Any]) -> Mapping[str, Any]:
-    """Return the options of a call, with the headers of its context."""
-    return with_headers(call.options, dict(call.context))  # type: ignore[no-any-return]
 
 
 def take_calls(

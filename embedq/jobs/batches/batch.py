@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from embedq.errors import InvalidOption
-from embedq.jobs.declaring.call import CallBatch, JobCall
+from embedq.jobs.call_batch import CallBatch
+from embedq.jobs.declaring.job import JobCall
 from embedq.jobs.declaring.unique_keys import is_debounced, with_caller
 from embedq.jobs.interfaces import JobBroker
 from embedq.jobs.workflows.children import as_children

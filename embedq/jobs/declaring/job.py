@@ -1,4 +1,4 @@
-"""`Job`: a function that can be called directly or enqueued."""
+"""`Job`, a function that can be called directly or enqueued, and `JobCall`, one of its calls."""
 
 from __future__ import annotations
 
@@ -36,7 +36,6 @@ from embedq.broker.limits.options import (
 )
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, LimitExceeded, invalid_value, short_repr
-from embedq.jobs.declaring.call import JobCall
 from embedq.jobs.declaring.naming import default_name, name_when_imported
 from embedq.jobs.declaring.unique_keys import merge_options
 from embedq.jobs.encoding.codec import CallCodec, with_timeout
@@ -49,6 +48,7 @@ from embedq.policy import Duration, RetryPolicy, explicit_limit
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.telemetry.log_levels import parse_log_level
+from embedq.telemetry.propagation import Captured, with_headers
 from embedq.workers.consumer.option_types import LimitOptions, PoolOptions
 from embedq.workers.consumer.options import parse_timeout
 from embedq.workers.consumer.signature import inspect_signature, is_async
@@ -65,6 +65,7 @@ P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.
 C = TypeVar("C")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 _HasSpark_co = TypeVar("_HasSpark_co", covariant=True)
 
 _RESULT_TTL_MAX_S: Final = 36_500 * 86_400
@@ -423,6 +424,43 @@ class Job(Generic[P, C, R]):
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} on queue {self.queue!r}>"
+
+
+class JobCall(msgspec.Struct, Generic[R_co], frozen=True, eq=False):
+    """A job with its arguments and options, returned by `Job.call`.
+
+    Later changes to the arguments or to the propagated variables have no effect. A variable that
+    was unset is read at the enqueue, from which a `delay` or `ttl` is also measured.
+
+    Attributes:
+        job: The job.
+        body: The message body.
+        options: The options of `Queue.put`.
+        context: The header name and the value of each propagated variable that was set.
+    """
+
+    job: AnyJob
+    body: bytes
+    options: Mapping[str, Any]
+    context: Captured = ()
+
+    def enqueue(self) -> JobHandle[R_co]:
+        """Store the call and return its `JobHandle` once the call is durable."""
+        job, body = self.job, msgspec.Raw(self.body)
+        return job.producer.put(job.queue, body, put_options(self), job.transaction)
+
+    async def aenqueue(self) -> JobHandle[R_co]:
+        """Async variant of `enqueue`."""
+        job, body = self.job, msgspec.Raw(self.body)
+        return await job.producer.aput(job.queue, body, put_options(self), job.transaction)
+
+    def __repr__(self) -> str:
+        return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
+
+
+def put_options(call: JobCall[Any]) -> Mapping[str, Any]:
+    """Return the options of a call, with the headers of its context."""
+    return with_headers(call.options, dict(call.context))  # type: ignore[no-any-return]
 
 
 def positional_names(signature: inspect.Signature) -> list[str]:

@@ -17,7 +17,8 @@ from embedq.errors import (
     LimitExceeded,
     short_repr,
 )
-from embedq.jobs.declaring.call import JobCall, put_options, take_calls
+from embedq.jobs.call_batch import take_calls
+from embedq.jobs.declaring.job import JobCall, put_options
 from embedq.jobs.declaring.unique_keys import is_debounced
 from embedq.jobs.encoding.results import decode_result, is_mismatch
 from embedq.jobs.encoding.values import ValueCodec

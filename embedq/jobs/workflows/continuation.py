@@ -8,8 +8,7 @@ import msgspec
 
 from embedq.broker.settlement.delivery import Delivery
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
-from embedq.jobs.declaring.call import JobCall
-from embedq.jobs.declaring.job import Job
+from embedq.jobs.declaring.job import Job, JobCall
 from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.workflows.waits import Continuation
 

@@ -33,7 +33,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.jobs.context import CURRENT_JOB, current_job
-from embedq.jobs.declaring.call import JobCall
+from embedq.jobs.declaring.job import JobCall
 from embedq.jobs.encoding.signals import decode_signal
 from embedq.jobs.encoding.values import ValueCodec, type_codec
 from embedq.jobs.running.unknown_threads import check_thread
