@@ -79,8 +79,7 @@ if TYPE_CHECKING:
     from embedq.app.quota import Quota
     from embedq.broker.settlement.delivery import Delivery
     from embedq.jobs.context import astep, current_job, step
-    from embedq.jobs.declaring.call import JobCall
-    from embedq.jobs.declaring.job import Job
+    from embedq.jobs.declaring.job import Job, JobCall
     from embedq.jobs.handle import JobHandle
     from embedq.jobs.status import JobStatus
     from embedq.jobs.workflows.workflow import (
@@ -213,7 +212,7 @@ _LAZY = {
     "Quota": "embedq.app.quota",
     "WatchedFile": "embedq.app.folder_watch",
     "Job": "embedq.jobs.declaring.job",
-    "JobCall": "embedq.jobs.declaring.call",
+    "JobCall": "embedq.jobs.declaring.job",
     "JobHandle": "embedq.jobs.handle",
     "JobLogFilter": "embedq.workers.reporting.running_job",
     "JobStatus": "embedq.jobs.status",
