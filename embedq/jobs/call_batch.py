@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import chain, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from embedq.errors import InvalidOption, LimitExceeded, short_repr
-from embedq.jobs.declaring.job import JobCall, put_options
+from embedq.jobs.declaring.job import JobCall, Producer, put_options
 from embedq.limits import Limits
-
-if TYPE_CHECKING:
-    from embedq.jobs.registry import Jobs
 
 T = TypeVar("T")
 _job, _body, _options, _context = map(attrgetter, ("job", "body", "options", "context"))
@@ -45,7 +42,7 @@ class CallBatch:
     def __init__(
         self,
         calls: Iterable[JobCall[Any]],
-        producer: Jobs,
+        producer: Producer,
         limits: Limits,
         method: str = "enqueue_many",
     ) -> None:

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 import msgspec
 
 from embedq.errors import InvalidOption, InvalidPayload
-from embedq.jobs.declaring.job import AnyJob, EnqueueOptions, Job
+from embedq.jobs.declaring.job import AnyJob, EnqueueOptions, Job, JobDeclarations, Producer
 from embedq.jobs.encoding.codec import Call, CallCodec
 from embedq.jobs.encoding.values import UNTYPED
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.interfaces import JobBroker
-
-if TYPE_CHECKING:
-    from embedq.jobs.registry import Jobs
 
 
 class NamedJob:
@@ -75,11 +72,11 @@ class NamedJob:
         return f"<NamedJob {self.name!r}>"
 
 
-def stub_job(producer: Jobs, name: str) -> AnyJob:
+def stub_job(producer: Producer, declarations: JobDeclarations, name: str) -> AnyJob:
     """Return an undeclared job that accepts any JSON arguments."""
-    job: AnyJob = Job(producer, lambda *_args, **_kwargs: None, {"name": name})
-    job.codec = _JsonCallCodec(job.name, job.function, None)
-    return job
+    return Job(
+        producer, declarations, lambda *_args, **_kwargs: None, {"name": name}, _JsonCallCodec
+    )
 
 
 class _JsonCallCodec(CallCodec):

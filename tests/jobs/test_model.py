@@ -129,7 +129,7 @@ class Model:
     def race(self):
         """Commit a put and a claim together, in either order."""
         engine, call, now = self.engine, self.new_call(), self.engine.now_ms()
-        [draft] = self.broker.jobs.child_drafts(engine, "job", [call.options])
+        [draft] = call.job.producer.child_drafts(engine, "job", [call.options])
         draft = replace(draft, body=call.body)
         put = RowsPut(engine, self.group.queue, [row_from_draft(draft, now)], now)
         claim = ClaimTask(engine, self.group, 1, 43_200, engine.session)

@@ -36,7 +36,10 @@ def store_batch(broker: JobBroker, batch: CallBatch) -> str:
         )
     backend = broker.backend
     children = as_children(
-        calls, lambda jobs, queue, options: jobs.child_drafts(backend, queue, with_caller(options))
+        calls,
+        lambda producer, queue, options: producer.child_drafts(
+            backend, queue, with_caller(options)
+        ),
     )
     return backend.ids.encode(backend.admin.job_enqueue_batch(_body(calls), children))
 

@@ -42,7 +42,7 @@ from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.status import JobStatus
-from embedq.message import draft
+from embedq.message import Draft, draft
 from embedq.names import check_key, check_queue_name
 from embedq.policy import Duration, RetryPolicy, explicit_limit
 from embedq.support.lazy_modules import lazy_module
@@ -54,12 +54,11 @@ from embedq.workers.consumer.options import parse_timeout
 from embedq.workers.consumer.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
     from embedq.jobs.declaring.owners import Instance
-    from embedq.jobs.registry import Jobs
     from embedq.jobs.running import direct_call
 else:
     direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
-    Jobs = object  # `get_type_hints` needs the name at run time
 
 P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.
@@ -127,6 +126,38 @@ class EnqueueOptions(TypedDict, total=False):
     transaction: object
 
 
+class Producer(Protocol):
+    """Stores the calls of a job. `JobProducer` implements it."""
+
+    def put(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
+    ) -> JobHandle[Any]:
+        """Store an encoded call."""
+
+    async def aput(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
+    ) -> JobHandle[Any]:
+        """Async variant of `put`."""
+
+    def child_drafts(
+        self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
+    ) -> list[Draft]:
+        """Return a draft without a body for each set of options, for a gather on `backend`."""
+
+    def capture_context(self) -> Captured:
+        """Return the current values of the propagated variables."""
+
+
+class JobDeclarations(Protocol):
+    """The part of `Declarations` that a job depends on."""
+
+    def find(self, name: str) -> AnyJob | None:
+        """Return the job that is declared with a name, if any."""
+
+    def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> AnyJob:
+        """Declare a failure handler for a job name."""
+
+
 @explain_attributes
 class Job(Generic[P, C, R]):
     """A function declared with `Broker.job`. Calling it runs the function in the caller.
@@ -140,11 +171,19 @@ class Job(Generic[P, C, R]):
     __name__: str
     __qualname__: str
 
-    def __init__(self, producer: Jobs, function: Callable[P, C], options: JobOptions) -> None:
+    def __init__(
+        self,
+        producer: Producer,
+        declarations: JobDeclarations,
+        function: Callable[P, C],
+        options: JobOptions,
+        codec_class: type[CallCodec] = CallCodec,
+    ) -> None:
         _check_function(function)
         check_known("broker.job", options, JobOptions)
         functools.update_wrapper(self, function)
         self.producer = producer
+        self.declarations = declarations
         self.function = function
         self.declared_options = options
         #: False for the declarations of a Django task in the queues that it does not name.
@@ -187,7 +226,7 @@ class Job(Generic[P, C, R]):
         self._call_timeout: msgspec.Raw | None = None
         parameters = inspect_signature(function).parameters
         self.takes_spark = _SPARK in self.consumer_options and _SPARK in parameters
-        self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
+        self.codec = codec_class(self.name, function, _SPARK if self.takes_spark else None)
         self.codec.imported_as = "" if "name" in options else name_when_imported(function)
         #: The functions that share this job's name. See `methods.number_instances`.
         self.instances: list[Instance] = []
@@ -304,7 +343,7 @@ class Job(Generic[P, C, R]):
         """
         if handler is ...:
             return self.on_failure
-        return self.producer.add_failure_handler(self.name, handler)
+        return self.declarations.add_failure_handler(self.name, handler)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call."""

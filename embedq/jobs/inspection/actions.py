@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -15,6 +15,7 @@ from embedq.broker.backend import Backend
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.jobs.signal_keys import SignalOutcome
 from embedq.broker.jobs.suspension import check_signal
+from embedq.envelope.ids import is_outbox_id
 from embedq.errors import (
     InvalidName,
     InvalidOption,
@@ -23,8 +24,9 @@ from embedq.errors import (
     UnknownMessage,
     short_repr,
 )
-from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.handle import JobHandle, existing, job_seq
 from embedq.jobs.inspection.outcomes import ActionOutcome
+from embedq.jobs.interfaces import JobBroker
 from embedq.names import check_key
 from embedq.platform.shell import quote
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, PAGE_MAX, STATES, JobRecord
@@ -366,3 +368,46 @@ def _refusal(
             "only if this is a different event or a further correction, use a new key",
         ),
     }[outcome]
+
+
+class JobActions:
+    """Applies actions to job ids, for `Jobs`. Each method returns the ids that it changed."""
+
+    def __init__(self, broker: JobBroker, handle: Callable[[str], JobHandle[Any]]) -> None:
+        self._broker = broker
+        self._handle = handle
+
+    def run_now(self, ids: Iterable[str]) -> list[str]:
+        """Make waiting jobs due."""
+        backend = self._broker.backend
+        selected, pending = self._select(ids)
+        changed = [selected[seq] for seq in run_now(backend, [*selected])]
+        return changed + [id for id in pending if self._handle(id).run_now()]
+
+    def cancel(self, ids: Iterable[str], *, force: bool) -> list[str]:
+        """Cancel unfinished jobs."""
+        backend = self._broker.backend
+        selected, pending = self._select(ids)
+        changed = [selected[seq] for seq in cancel(backend, [*selected], force=force)]
+        return changed + [id for id in pending if self._handle(id).cancel(force=force)]
+
+    def redrive(
+        self, ids: Iterable[str], *, reopen: Iterable[str], accept_changes: bool
+    ) -> list[str]:
+        """Redrive failed jobs."""
+        backend = self._broker.backend
+        selected, _ = self._select(ids)
+        redriven = redrive(
+            backend, [*selected], by="program", reopen=reopen, accept_changes=accept_changes
+        )
+        return [selected[seq] for seq in redriven]
+
+    def _select(self, ids: Iterable[str]) -> tuple[dict[int, str], list[str]]:
+        """Return the ids of stored jobs by seq, and the ids of calls that are in an outbox."""
+        backend, outboxes, pending = self._broker.backend, self._broker.holder.outboxes, {}
+        ids = checked_ids(ids)
+        if outboxes is not None:
+            unknown = (id for id in filter(is_outbox_id, ids) if not backend.admin.outbox_job(id))
+            pending = dict.fromkeys(filter(outboxes.pending_job, unknown))
+            ids = [id for id in ids if not (is_outbox_id(id) and id in pending)]
+        return selected_jobs(backend, ids), [*pending]

@@ -24,16 +24,24 @@ from embedq.broker.redaction.redactor import UNAVAILABLE, Redactor
 from embedq.clock import SystemClock, parse_duration, to_ms
 from embedq.envelope.ids import MessageIds
 from embedq.errors import InvalidOption, JobNotFound, invalid_value, short_repr
-from embedq.jobs.handle import job_seq
+from embedq.jobs.handle import display_redactor, job_seq
 from embedq.jobs.inspection.parameters import (
     StoredCall,
     format_arguments,
     named_arguments,
     one_line_json,
 )
-from embedq.jobs.status import PastTime
+from embedq.jobs.interfaces import JobBroker
+from embedq.jobs.status import JobPage, PastTime, job_status
 from embedq.storage.read.job_scan import JobFilter, ScanResult, has_syntax, is_short_id
-from embedq.storage.read.jobs import LISTED_BYTES, PAGE_MAX, STATES, JobRecord, check_state
+from embedq.storage.read.jobs import (
+    LISTED_BYTES,
+    PAGE_MAX,
+    STATES,
+    JobRecord,
+    check_page_size,
+    check_state,
+)
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
@@ -342,3 +350,30 @@ def _joined(parts: list[str]) -> str:
     for marker in _MARKERS:
         text = text.replace(marker, _ANY_MARKER)
     return text.lower()
+
+
+class JobFinder:
+    """Searches a broker's database with its redaction rules, for `Jobs`."""
+
+    def __init__(self, broker: JobBroker) -> None:
+        self._broker = broker
+
+    def page(
+        self, selection: JobFilter, before: str | None, limit: int, timeout: float | None
+    ) -> JobPage:
+        """Return the jobs that precede the id `before`, as far as `timeout` seconds allow."""
+        check_page_size(limit)
+        ids = self._broker.holder.view.ids
+        seq = None if before is None else job_seq(ids, before)
+        found = self._search(selection).page(seq, limit, timeout)
+        jobs = [job_status(as_listed(record), ids) for record in found.records]
+        return JobPage(jobs, None if found.before is None else ids.encode(found.before))
+
+    def counts(self, selection: JobFilter) -> dict[str, int]:
+        """Return the number of jobs in each state, and under `ERRORS` of those with errors."""
+        return {key: count.jobs for key, count in self._search(selection).counts().items()}
+
+    def _search(self, selection: JobFilter) -> JobSearch:
+        view = self._broker.holder.view
+        redactor = display_redactor(self._broker) if selection.words else Redactor()
+        return JobSearch(view.job_scan, view.ids, redactor, selection)

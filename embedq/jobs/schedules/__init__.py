@@ -1,1 +1,1 @@
-"""Schedule definitions, and the service that enqueues their ticks."""
+"""Schedule definitions, the operations on schedules, and the service that enqueues their ticks."""

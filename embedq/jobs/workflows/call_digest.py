@@ -174,7 +174,7 @@ def _digests_differ(
         if (was != name and (was in new.jobs or name in old.jobs)) or _differ(before, after):
             return True
         # A name that is still declared for something else has not been renamed.
-        if was != name and (other := job.producer.declared(was)) and _code(other) != _code(job):
+        if was != name and (other := job.declarations.find(was)) and _code(other) != _code(job):
             return True
         lost, gained = before.keys() - after.keys(), after.keys() - before.keys()
         if lost & job.codec.signature.parameters.keys() and not all(map(str.isdigit, gained)):

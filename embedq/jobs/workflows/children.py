@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -18,7 +18,7 @@ from embedq.errors import (
     short_repr,
 )
 from embedq.jobs.call_batch import take_calls
-from embedq.jobs.declaring.job import JobCall, put_options
+from embedq.jobs.declaring.job import JobCall, Producer, put_options
 from embedq.jobs.declaring.unique_keys import is_debounced
 from embedq.jobs.encoding.results import decode_result, is_mismatch
 from embedq.jobs.encoding.values import ValueCodec
@@ -29,9 +29,6 @@ from embedq.jobs.workflows.mismatches import function_name
 from embedq.jobs.workflows.waits import Waits
 from embedq.message import Draft
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
-
-if TYPE_CHECKING:
-    from embedq.jobs.registry import Jobs
 
 
 def checked_calls(waits: Waits, name: str, calls: object, function: str) -> list[JobCall[Any]]:
@@ -87,11 +84,11 @@ def checked_calls(waits: Waits, name: str, calls: object, function: str) -> list
 
 def as_children(
     calls: list[JobCall[Any]],
-    drafts_for: Callable[[Jobs, str, list[Mapping[str, Any]]], list[Draft]],
+    drafts_for: Callable[[Producer, str, list[Mapping[str, Any]]], list[Draft]],
 ) -> Children:
-    """Return calls in the form in which the host stores them. See `Jobs.child_drafts`."""
+    """Return calls in the form in which the host stores them. See `Producer.child_drafts`."""
     indexes: dict[object, int] = {}
-    by_queue: dict[tuple[Jobs, str], list[JobCall[Any]]] = {}
+    by_queue: dict[tuple[Producer, str], list[JobCall[Any]]] = {}
     keys = [(id(call.job), id(call.options), call.context) for call in calls]
     for call in dict(zip(keys, calls, strict=True)).values():
         by_queue.setdefault((call.job.producer, call.job.queue), []).append(call)
@@ -109,7 +106,9 @@ def stored_children(waits: Waits, name: str, calls: list[JobCall[Any]]) -> Child
     """Return the calls of a wait as `Children`, or raise LimitExceeded."""
     backend = waits.delivery.backend
 
-    def drafts_for(producer: Jobs, queue: str, options: list[Mapping[str, Any]]) -> list[Draft]:
+    def drafts_for(
+        producer: Producer, queue: str, options: list[Mapping[str, Any]]
+    ) -> list[Draft]:
         return call_store(waits.delivery, producer.child_drafts, backend, queue, options)
 
     children = as_children(calls, drafts_for)

@@ -20,19 +20,29 @@ from tests.processes import TIMEOUT_S
 
 
 @pytest.fixture
-def app(sandbox_storage):
+def sandboxed(sandbox_storage):
     with Sandbox() as sandbox:
-        broker, runs = Broker("app.db"), []
+        yield sandbox, Broker("app.db")
 
-        @broker.job(retry=RetryPolicy(base=60, jitter="none"))
-        def reindex(revision: int):
-            runs.append((revision, round((sandbox.now - started).total_seconds())))
-            if revision < 0 and current_job().attempt == 1:
-                raise OSError
-            return revision
 
-        started = sandbox.now
-        yield sandbox, reindex.using(unique_key="doc", debounce="5s"), runs
+@pytest.fixture
+def jobs(sandboxed):
+    return sandboxed[1].jobs
+
+
+@pytest.fixture
+def app(sandboxed):
+    (sandbox, broker), runs = sandboxed, []
+
+    @broker.job(retry=RetryPolicy(base=60, jitter="none"))
+    def reindex(revision: int):
+        runs.append((revision, round((sandbox.now - started).total_seconds())))
+        if revision < 0 and current_job().attempt == 1:
+            raise OSError
+        return revision
+
+    started = sandbox.now
+    return sandbox, reindex.using(unique_key="doc", debounce="5s"), runs
 
 
 def test_waiting_call_keeps_its_id_takes_the_newest_arguments_and_restarts_its_delay(app):
@@ -528,22 +538,22 @@ def test_order_outlasts_the_record_of_a_successor_that_expired():
         assert first.id in third.why_waiting()
 
 
-def test_dead_letter_is_redriven_after_its_successor_was_cancelled(app):
+def test_dead_letter_is_redriven_after_its_successor_was_cancelled(app, jobs):
     sandbox, reindex, _ = app
     first = reindex.using(max_attempts=1).enqueue(-1)
     sandbox.advance("6s")
     assert reindex.enqueue(2).cancel()
-    assert reindex.producer.redrive([first.id])
+    assert jobs.redrive([first.id])
 
 
-def test_dead_letter_is_not_redriven_after_a_newer_call(app):
+def test_dead_letter_is_not_redriven_after_a_newer_call(app, jobs):
     sandbox, reindex, runs = app
     first = reindex.using(max_attempts=1).enqueue(-1)
     sandbox.advance("6s")
     reindex.enqueue(2)
     for wait in ("1s", "1m", "30d"):  # the newer call waits, has succeeded, and has expired
         sandbox.advance(wait)
-        assert not reindex.producer.redrive([first.id])
+        assert not jobs.redrive([first.id])
     assert first.status().state == "failed"
     assert runs == [(-1, 5), (2, 11)]
 
@@ -580,9 +590,8 @@ def test_result_of_a_call_that_always_fails_is_that_of_its_successor(location, d
         assert first.result(TIMEOUT_S) is second.result(TIMEOUT_S) is True
 
 
-def test_calls_of_one_batch_replace_each_other(app):
+def test_calls_of_one_batch_replace_each_other(app, jobs):
     sandbox, reindex, runs = app
-    jobs = reindex.producer
     calls = [reindex.call(1), reindex.using(unique_key="other").call(9), reindex.call(2)]
     first, _, second = jobs.enqueue_many(calls)
     assert asyncio.run(reindex.aenqueue(3)).id == second.id == first.id
