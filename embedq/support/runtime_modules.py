@@ -39,6 +39,7 @@ JOB_MODULES: Final = (
     "embedq.jobs.inspection.unknown",
     "embedq.jobs.named",
     "embedq.jobs.registry",
+    "embedq.jobs.schedules.schedules",
     "embedq.jobs.step_errors.http_bodies",
     "embedq.jobs.workflows.workflow",
     "embedq.jobs.workflows.async_steps",

@@ -36,7 +36,12 @@ def test_child_puts_enqueues_declares_starts_and_stops(tmp_path, role, module):
         codes, errors = fork_with_each_lock(tmp_path, role)
     assert set(codes.values()) == {0}, errors
     modules = {place.partition(":")[0].removeprefix("embedq.") for place in codes}
-    assert modules >= {module, "contrib.django_tasks", "jobs.registry", "workers.registry"}
+    assert modules >= {
+        module,
+        "contrib.django_tasks",
+        "jobs.declaring.declarations",
+        "workers.registry",
+    }
 
 
 def test_lock_that_the_child_does_not_release_is_detected(tmp_path):
