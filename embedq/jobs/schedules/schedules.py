@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from embedq.broker.async_variant import async_variant
 from embedq.broker.jobs.bounds import make_bounds, make_period
-from embedq.broker.jobs.schedules import schedule_not_found
 from embedq.broker.jobs.timetable import Timetable
 from embedq.errors import InvalidOption, short_repr
 from embedq.jobs.declaring.declared import DeclaredJobs
@@ -28,10 +27,15 @@ from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.jobs import ScheduleDefinition
+from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
     from datetime import datetime
     from zoneinfo import ZoneInfo
+
+    from embedq.broker.jobs import schedules as stored_schedules
+else:
+    stored_schedules = lazy_module("embedq.broker.jobs.schedules", globals())
 
 
 class Schedules:
@@ -92,7 +96,7 @@ class Schedules:
         backend = self._scheduler.declare_all()
         record = backend.admin.schedule_get(name)
         if record is None:
-            raise schedule_not_found(name)
+            raise stored_schedules.schedule_not_found(name)
         return schedule_status(record, backend.ids, backend.now_ms())
 
     def store(
