@@ -55,7 +55,7 @@ _INTERNAL: Final = """
     Outbox.connect Outbox.shares_connection Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
-    Jobs.declared Job.result_codec
+    Jobs.declared Jobs.put Job.result_codec
     Job.overridden_options JobContext.is_suspending JobContext.waits JobContext.scheduler
     JobContext.is_main_task Broker.loop Streams.add Streams.wait_until_idle
     Quota.declare Quota.check_cost
