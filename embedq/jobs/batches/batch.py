@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from embedq.errors import InvalidOption
-from embedq.jobs.declaring.call import CallBatch, JobCall
+from embedq.jobs.call_batch import CallBatch
+from embedq.jobs.declaring.job import JobCall
 from embedq.jobs.declaring.unique_keys import is_debounced, with_caller
 from embedq.jobs.interfaces import JobBroker
 from embedq.jobs.workflows.children import as_children
@@ -35,7 +36,10 @@ def store_batch(broker: JobBroker, batch: CallBatch) -> str:
         )
     backend = broker.backend
     children = as_children(
-        calls, lambda jobs, queue, options: jobs.child_drafts(backend, queue, with_caller(options))
+        calls,
+        lambda producer, queue, options: producer.child_drafts(
+            backend, queue, with_caller(options)
+        ),
     )
     return backend.ids.encode(backend.admin.job_enqueue_batch(_body(calls), children))
 

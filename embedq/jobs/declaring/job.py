@@ -1,4 +1,4 @@
-"""`Job`: a function that can be called directly or enqueued."""
+"""`Job`, a function that can be called directly or enqueued, and `JobCall`, one of its calls."""
 
 from __future__ import annotations
 
@@ -36,35 +36,35 @@ from embedq.broker.limits.options import (
 )
 from embedq.clock import parse_duration, to_ms
 from embedq.errors import InvalidOption, LimitExceeded, invalid_value, short_repr
-from embedq.jobs.declaring.call import JobCall
 from embedq.jobs.declaring.naming import default_name, name_when_imported
 from embedq.jobs.declaring.unique_keys import merge_options
 from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.status import JobStatus
-from embedq.message import draft
+from embedq.message import Draft, draft
 from embedq.names import check_key, check_queue_name
 from embedq.policy import Duration, RetryPolicy, explicit_limit
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.telemetry.log_levels import parse_log_level
+from embedq.telemetry.propagation import Captured, with_headers
 from embedq.workers.consumer.option_types import LimitOptions, PoolOptions
 from embedq.workers.consumer.options import parse_timeout
 from embedq.workers.consumer.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
+    from embedq.broker.backend import Backend
     from embedq.jobs.declaring.owners import Instance
-    from embedq.jobs.registry import Jobs
     from embedq.jobs.running import direct_call
 else:
     direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
-    Jobs = object  # `get_type_hints` needs the name at run time
 
 P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.
 C = TypeVar("C")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 _HasSpark_co = TypeVar("_HasSpark_co", covariant=True)
 
 _RESULT_TTL_MAX_S: Final = 36_500 * 86_400
@@ -126,6 +126,38 @@ class EnqueueOptions(TypedDict, total=False):
     transaction: object
 
 
+class Producer(Protocol):
+    """Stores the calls of a job. `JobProducer` implements it."""
+
+    def put(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
+    ) -> JobHandle[Any]:
+        """Store an encoded call."""
+
+    async def aput(
+        self, queue: str, body: msgspec.Raw, options: Mapping[str, Any], transaction: object
+    ) -> JobHandle[Any]:
+        """Async variant of `put`."""
+
+    def child_drafts(
+        self, backend: Backend, queue: str, options: Sequence[Mapping[str, Any]]
+    ) -> list[Draft]:
+        """Return a draft without a body for each set of options, for a gather on `backend`."""
+
+    def capture_context(self) -> Captured:
+        """Return the current values of the propagated variables."""
+
+
+class JobDeclarations(Protocol):
+    """The part of `Declarations` that a job depends on."""
+
+    def find(self, name: str) -> AnyJob | None:
+        """Return the job that is declared with a name, if any."""
+
+    def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> AnyJob:
+        """Declare a failure handler for a job name."""
+
+
 @explain_attributes
 class Job(Generic[P, C, R]):
     """A function declared with `Broker.job`. Calling it runs the function in the caller.
@@ -139,11 +171,19 @@ class Job(Generic[P, C, R]):
     __name__: str
     __qualname__: str
 
-    def __init__(self, producer: Jobs, function: Callable[P, C], options: JobOptions) -> None:
+    def __init__(
+        self,
+        producer: Producer,
+        declarations: JobDeclarations,
+        function: Callable[P, C],
+        options: JobOptions,
+        codec_class: type[CallCodec] = CallCodec,
+    ) -> None:
         _check_function(function)
         check_known("broker.job", options, JobOptions)
         functools.update_wrapper(self, function)
         self.producer = producer
+        self.declarations = declarations
         self.function = function
         self.declared_options = options
         #: False for the declarations of a Django task in the queues that it does not name.
@@ -186,7 +226,7 @@ class Job(Generic[P, C, R]):
         self._call_timeout: msgspec.Raw | None = None
         parameters = inspect_signature(function).parameters
         self.takes_spark = _SPARK in self.consumer_options and _SPARK in parameters
-        self.codec = CallCodec(self.name, function, _SPARK if self.takes_spark else None)
+        self.codec = codec_class(self.name, function, _SPARK if self.takes_spark else None)
         self.codec.imported_as = "" if "name" in options else name_when_imported(function)
         #: The functions that share this job's name. See `methods.number_instances`.
         self.instances: list[Instance] = []
@@ -303,7 +343,7 @@ class Job(Generic[P, C, R]):
         """
         if handler is ...:
             return self.on_failure
-        return self.producer.add_failure_handler(self.name, handler)
+        return self.declarations.add_failure_handler(self.name, handler)
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the message body for a call."""
@@ -423,6 +463,43 @@ class Job(Generic[P, C, R]):
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} on queue {self.queue!r}>"
+
+
+class JobCall(msgspec.Struct, Generic[R_co], frozen=True, eq=False):
+    """A job with its arguments and options, returned by `Job.call`.
+
+    Later changes to the arguments or to the propagated variables have no effect. A variable that
+    was unset is read at the enqueue, from which a `delay` or `ttl` is also measured.
+
+    Attributes:
+        job: The job.
+        body: The message body.
+        options: The options of `Queue.put`.
+        context: The header name and the value of each propagated variable that was set.
+    """
+
+    job: AnyJob
+    body: bytes
+    options: Mapping[str, Any]
+    context: Captured = ()
+
+    def enqueue(self) -> JobHandle[R_co]:
+        """Store the call and return its `JobHandle` once the call is durable."""
+        job, body = self.job, msgspec.Raw(self.body)
+        return job.producer.put(job.queue, body, put_options(self), job.transaction)
+
+    async def aenqueue(self) -> JobHandle[R_co]:
+        """Async variant of `enqueue`."""
+        job, body = self.job, msgspec.Raw(self.body)
+        return await job.producer.aput(job.queue, body, put_options(self), job.transaction)
+
+    def __repr__(self) -> str:
+        return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
+
+
+def put_options(call: JobCall[Any]) -> Mapping[str, Any]:
+    """Return the options of a call, with the headers of its context."""
+    return with_headers(call.options, dict(call.context))  # type: ignore[no-any-return]
 
 
 def positional_names(signature: inspect.Signature) -> list[str]:
