@@ -37,7 +37,7 @@ class Runtime:
 
     def job_queue(self, backend: Backend, name: str) -> str:
         """Return the queue for a call by name. Raises QueueNotFound."""
-        from embedq.app.named_calls import find_job_queue  # noqa: PLC0415  # lazy import
+        from embedq.node.named_calls import find_job_queue  # noqa: PLC0415  # lazy import
 
         return find_job_queue(backend, name, option="queue= to jobs.named()")
 
