@@ -214,7 +214,7 @@ DEFAULT_QUEUE = """
 import django
 django.setup()
 from django.tasks import task
-from embedq.cli.commands.enqueue import find_job_queue
+from embedq.node.named_calls import find_job_queue
 from embedq.contrib.django import broker
 from shop.tasks import echo
 

@@ -23,11 +23,11 @@ import embedq
 import embedq.web
 from embedq import RetryPolicy
 from embedq.access.records import STATES
-from embedq.app.named_calls import find_job_queue
 from embedq.cli.commands.enqueue import enqueue as enqueue_command
 from embedq.cli.options import GlobalOptions
 from embedq.cli.put_options import CSV_OPTIONS
 from embedq.errors import InvalidOption
+from embedq.node.named_calls import find_job_queue
 from embedq.web.api import ROUTES
 from embedq.web.api_input import Cancellation, NewJob
 from embedq.web.application import ACTIONS, PAGES

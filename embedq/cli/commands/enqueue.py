@@ -15,7 +15,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from embedq.app.named_calls import NamedProducer, call_options, find_job_queue
+from embedq.app.named_calls import NamedProducer, call_options
 from embedq.cli import database, output
 from embedq.cli.csv_input import CsvReader
 from embedq.cli.formatting import pluralize
@@ -39,8 +39,6 @@ from embedq.platform.shell import quote
 
 if TYPE_CHECKING:
     from embedq.message import Receipt
-
-__all__ = ["QUEUE_HELP", "enqueue", "find_job_queue"]
 
 QUEUE_HELP: Final = "The job's queue. Default: found from workers, stored calls and schedules."
 _KEYWORD: Final = re.compile(r"([^\W\d]\w*)=(.*)", re.DOTALL)

@@ -11,7 +11,7 @@ import msgspec
 
 from embedq.broker.jobs.bounds import make_bounds, make_period
 from embedq.cli import database, output
-from embedq.cli.commands.enqueue import QUEUE_HELP, find_job_queue
+from embedq.cli.commands.enqueue import QUEUE_HELP
 from embedq.cli.formatting import ABSENT, table, timestamp
 from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
 from embedq.cli.values import parse_time
@@ -21,6 +21,7 @@ from embedq.jobs.schedules.schedule_definition import make_definition
 from embedq.jobs.status import ScheduleStatus, schedule_status
 from embedq.limits import LIMITS
 from embedq.names import check_key
+from embedq.node.named_calls import find_job_queue
 from embedq.support.printable import escape_controls
 
 _TIME_HELP: Final = (

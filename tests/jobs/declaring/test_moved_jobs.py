@@ -6,9 +6,9 @@ from itertools import permutations
 import pytest
 
 from embedq import Broker
-from embedq.app.named_calls import find_job_queue
 from embedq.broker.admin import Admin
 from embedq.errors import QueueNotFound
+from embedq.node.named_calls import find_job_queue
 from tests.polling import wait_until
 from tests.routes import every_store_and_route
 
