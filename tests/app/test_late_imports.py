@@ -37,6 +37,7 @@ IMPORTED_LATER = {
     "embedq.app.listeners": "`Broker.listen` imports it",
     "embedq.outbox.*": "`Broker.outbox` imports it",
     "embedq.app.running.standby": "a start that meets a host of another release imports it",
+    "embedq.app.uwsgi": "`Broker()` imports it in a uWSGI process",
     "embedq.ipc.spark_credentials": "only Spark needs it",
     "embedq.spark.*": "only Spark needs it",
     "embedq.tracing.spans": "`tracing.enable` imports it",
