@@ -5,7 +5,7 @@ Modules by subject:
 - Public classes: `broker`, `queue`, `group`, `quota`, `streams`, `worker_info`.
 - Options: `options`, `spark_options`.
 - Start, stop and waiting for queues: `running`.
-- Producing messages: `batches`, `named_calls`, `body_check`.
+- Producing messages: `batches`, `named_calls`, `body_check`, `transactions`.
 - Background services: `listeners`, `folder_watch`.
 - Backups and copies: `backup`, `database_copy`.
 - Notebooks and uWSGI: `redefinition`, `uwsgi`.

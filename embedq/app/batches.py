@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from embedq import tracing
 from embedq.app.options import PutOptions, make_draft, timeout_seconds
+from embedq.app.transactions import Transactions
 from embedq.errors import QueueNotFound
 from embedq.limits import Limits
 from embedq.message import Draft, Receipt
@@ -27,10 +28,11 @@ _Drafts = list[tuple["QueueHandle", list[Draft]]]
 
 
 class BatchProducer:
-    """Implements `jobs.host.BatchProducer`."""
+    """Implements `jobs.interfaces.BatchProducer`."""
 
-    def __init__(self, holder: BackendHolder) -> None:
+    def __init__(self, holder: BackendHolder, transactions: Transactions) -> None:
         self._holder = holder
+        self._transactions = transactions
 
     def put(self, batches: Batches, timeout: Duration | None) -> list[Receipt]:
         """Store the messages and return their receipts, queue by queue."""
@@ -105,7 +107,7 @@ class BatchProducer:
         self, batches: Batches, timeout: Duration | None
     ) -> tuple[Outboxes, dict[str, list[Draft]]]:
         timeout_seconds(timeout)  # only validated, because an outbox never waits for space
-        outboxes = cast("Outboxes", self._holder.outboxes)
+        outboxes = cast("Outboxes", self._transactions.outboxes)
         now, limits = outboxes.now_ms(), self._holder.limits
         drafts = {name: _make_drafts(*batch, now, 0, limits) for name, batch in batches.items()}
         return outboxes, drafts

@@ -15,7 +15,7 @@ import os
 import stat
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -122,12 +122,14 @@ class WatchedFolder(ServiceFactory):
     """A folder that `Queue.watch_folder` has registered."""
 
     holder: BackendHolder
+    #: The broker's watches, in which each run replaces the watch of this folder.
+    watches: dict[int, FolderWatch] = field(compare=False, repr=False)
     queue: str
     options: WatchOptions
 
     def create_service(self, backend: Backend) -> ServiceThread:
         """Return the scanning thread. Files that it does not put are found at the next start."""
-        watch = self.holder.folder_watches[id(self)] = FolderWatch(self, backend)
+        watch = self.watches[id(self)] = FolderWatch(self, backend)
         return watch.thread
 
 

@@ -214,7 +214,7 @@ class EmbedqBackend(_BaseTaskBackend):  # type: ignore[misc]
         args, kwargs = _base.normalize_json(args), _base.normalize_json(kwargs)
         # The time is stored, so that a fetched result equals this one without another request.
         broker = get_broker()
-        now = (broker.holder.outboxes or broker.backend).now_ms()
+        now = (broker.transactions.outboxes or broker.backend).now_ms()
         job = self._job(task, {_ENQUEUED_HEADER: str(now)})
         result = _TaskResult(
             task=task,

@@ -19,7 +19,6 @@ from embedq.broker.redaction.redaction import safe_redactor
 from embedq.clock import Clock
 from embedq.errors import (
     ForkedBroker,
-    InvalidOption,
     NotRunning,
     QueueNotFound,
     StorageError,
@@ -47,13 +46,11 @@ if TYPE_CHECKING:
     from embedq.access import host_view, observer as observers
     from embedq.access.observer import Observer
     from embedq.access.view import View
-    from embedq.app.folder_watch import FolderWatch
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.redaction.redaction_rules import Rule
     from embedq.broker.redaction.redactor import Redactor
     from embedq.ipc import same_release
     from embedq.ipc.client.engine import RemoteEngine
-    from embedq.outbox.registry import Outboxes
     from embedq.policy import RetryPolicy
     from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.telemetry.propagation import Variables
@@ -111,10 +108,6 @@ class BackendHolder:
         self.current: Node | None = None
         #: The running consumers, or None unless the broker is started.
         self.runner: ConsumerManager | None = None
-        #: The latest `FolderWatch` of each watched folder.
-        self.folder_watches: dict[int, FolderWatch] = {}
-        #: None unless the application has declared an outbox.
-        self.outboxes: Outboxes | None = None
         #: The context variables that each put copies into headers.
         self.variables: Variables = ()
         self._settings: Settings | None = None
@@ -473,27 +466,6 @@ class BackendHolder:
             if node is not None:
                 node.close()
             raise
-
-    def transaction_for(self, argument: object) -> object:
-        """Return the transaction of a put with this `transaction` argument, or None."""
-        if argument is False:
-            return None
-        if argument is not None and self.outboxes is None:
-            raise InvalidOption(
-                f"transaction= needs an outbox, but {self.label} has none",
-                hint="declare one with broker.outbox(), and pass it an SQLAlchemy engine or a "
-                "function that opens a connection",
-                argument="transaction",
-            )
-        current = None if self.outboxes is None else self.outboxes.current
-        return current.get() if argument is None and current is not None else argument
-
-    async def atransaction_for(self, argument: object) -> object:
-        """Async variant of `transaction_for`."""
-        current = None if self.outboxes is None else self.outboxes.current
-        if argument is None and current is not None:
-            return await current.aget()
-        return self.transaction_for(argument)
 
     @property
     def declarations(self) -> dict[str, dict[str, object]]:

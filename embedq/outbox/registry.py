@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import chain, count
 from types import SimpleNamespace
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from embedq import tracing
 from embedq.broker.backend import Backend
@@ -38,16 +38,6 @@ _log = logging.getLogger("embedq.outbox")
 Drafts = Mapping[str, list[Draft]]
 
 
-class CurrentTransaction(Protocol):
-    """Finds the transaction of a framework in which calls do not name their transaction."""
-
-    def get(self) -> object:
-        """Return the caller's connection if it is in a transaction, otherwise None."""
-
-    async def aget(self) -> object:
-        """Async variant of `get`."""
-
-
 def _name_for(database: object, declared: Mapping[str, Outbox]) -> str:
     """Return the first default name that no other database has."""
     names = chain(["default"], (f"default-{number}" for number in count(2)))
@@ -60,7 +50,6 @@ class Outboxes(ServiceFactory):
 
     def __init__(self, holder: BackendHolder) -> None:
         self.holder = holder
-        self.current: CurrentTransaction | None = None
         self._outboxes: dict[str, Outbox] = {}
         #: The scope in which each outbox without a `name` was declared, by its default name.
         self._unnamed: dict[str, str] = {}

@@ -124,7 +124,7 @@ def main():
             os.kill(pid, signal.SIGKILL)
             wait_for_kill(pid)
     broker = make_broker(int(ROUNDS))
-    broker.holder.outboxes.relay_now()
+    broker.transactions.outboxes.relay_now()
     broker.stop()
 
 

@@ -8,11 +8,11 @@ def bodies(queue):
 
 
 def outbox_of(broker):
-    return broker.holder.outboxes._outboxes["default"]
+    return broker.transactions.outboxes._outboxes["default"]
 
 
 def relay(broker):
-    broker.holder.outboxes.relay_now()
+    broker.transactions.outboxes.relay_now()
 
 
 def release(broker, age_ms=HOUR_MS):

@@ -22,7 +22,7 @@ def bodies(queue):
 
 
 def relay(broker):
-    broker.holder.outboxes.relay_now()
+    broker.transactions.outboxes.relay_now()
 
 
 def test_only_committed_messages_are_stored_and_no_host_is_needed(brokers, database, path):

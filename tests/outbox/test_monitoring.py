@@ -60,7 +60,7 @@ def test_metrics(troubled, clock):
     assert sample("unreadable_rows", queue="<b>small") == 1
     assert sample("oldest_row_age_seconds", queue="<b>small") == 30
     assert sample("relay_up") == 1
-    troubled.holder.outboxes._relays.stop()
+    troubled.transactions.outboxes._relays.stop()
     clock.advance(600)
     assert sample("oldest_row_age_seconds", queue="<b>small") == 630
     assert sample("relay_up") == 0

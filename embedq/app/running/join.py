@@ -6,10 +6,11 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from embedq.app.transactions import Transactions
 from embedq.broker.backend import Backend
 from embedq.broker.waiting.idle import IdleState, Target
 from embedq.broker.waiting.join import ajoin, join
@@ -18,6 +19,9 @@ from embedq.errors import UsageError
 from embedq.node.backend import BackendHolder
 from embedq.support.imports import imported_module
 from embedq.workers.child.worker_context import CURRENT_WORKER
+
+if TYPE_CHECKING:
+    from embedq.app.folder_watch import FolderWatch
 
 _log = logging.getLogger("embedq")
 
@@ -30,8 +34,15 @@ _monotonic = SystemClock.monotonic
 class Join:
     """One wait for `targets` to become idle. None selects all groups of all queues."""
 
-    def __init__(self, holder: BackendHolder, targets: list[Target] | None) -> None:
+    def __init__(
+        self,
+        holder: BackendHolder,
+        transactions: Transactions,
+        folder_watches: Mapping[int, FolderWatch],
+        targets: list[Target] | None,
+    ) -> None:
         self._holder = holder
+        self._transactions = transactions
         self._targets = targets
         self._has_checked = False
         runner = holder.runner
@@ -48,7 +59,7 @@ class Join:
         # `Broker.join` names groups, and waits for all folders. `Queue.join` names its queue.
         self._watches = [
             watch
-            for watch in list(holder.folder_watches.values())
+            for watch in list(folder_watches.values())
             if all(group or queue == watch.queue for queue, group in targets or ())
         ]
 
@@ -61,7 +72,7 @@ class Join:
         while self._watches and self._has_files(timeout):
             time.sleep(_POLL_S)
         timeout = self._remaining(timeout)
-        if (outboxes := self._holder.outboxes) is None:
+        if (outboxes := self._transactions.outboxes) is None:
             _warn_of_step_retries(self._wait_for_queues(backend, timeout))
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
@@ -97,7 +108,7 @@ class Join:
         while bool(self._watches) and await to_thread_or_here(self._has_files, timeout):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         timeout = self._remaining(timeout)
-        if (outboxes := self._holder.outboxes) is None:
+        if (outboxes := self._transactions.outboxes) is None:
             _warn_of_step_retries(await self._await_queues(backend, timeout))
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)

@@ -41,6 +41,5 @@ class OutboxConfig(AppConfig):  # type: ignore[misc]
             self.outbox = broker.outbox(connections[alias])
         except InvalidOption as error:
             raise ImproperlyConfigured(f"invalid DATABASES[{alias!r}]: {error}") from error
-        if (outboxes := broker.holder.outboxes) is not None:
-            outboxes.current = _CurrentTransaction(alias)
+        broker.transactions.current = _CurrentTransaction(alias)
         checks.register(check_transaction_mode)
