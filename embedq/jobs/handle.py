@@ -454,7 +454,7 @@ class JobHandle(Serializable, Generic[R]):
     async def _arecord(self, deadline: float) -> JobRecord:
         from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
-        outboxes = self._broker.holder.outboxes
+        outboxes = self._broker.transactions.outboxes
         record: JobRecord | None = None
         if outboxes and is_outbox_id(self.id) and await to_thread_or_here(self._is_in_outbox):
             query = partial(outboxes.pending_job, self.id)
@@ -477,14 +477,13 @@ class JobHandle(Serializable, Generic[R]):
         return job_seq(backend.ids, self.id, backend.admin.outbox_job)
 
     def _possible_outboxes(self) -> JobOutboxes | None:
-        return self._broker.holder.outboxes if self._is_in_outbox() else None
+        return self._broker.transactions.outboxes if self._is_in_outbox() else None
 
     def _is_in_outbox(self) -> bool:
         """Return whether the call may be in one of the broker's outboxes."""
-        holder = self._broker.holder
-        if holder.outboxes is None or not is_outbox_id(self.id):
+        if self._broker.transactions.outboxes is None or not is_outbox_id(self.id):
             return False
-        return holder.view.outbox_job(self.id) is None
+        return self._broker.holder.view.outbox_job(self.id) is None
 
     def _check_loop(self, record: JobRecord, call: str, async_call: str) -> None:
         runner = self._broker.holder.runner

@@ -129,10 +129,6 @@ class JobHolder(Protocol):
         """The open host or client, or None while the database is closed."""
 
     @property
-    def outboxes(self) -> JobOutboxes | None:
-        """None unless the application has declared an outbox."""
-
-    @property
     def settings(self) -> JobSettings:
         """The effective settings."""
 
@@ -153,6 +149,14 @@ class JobHolder(Protocol):
     def forget_queue(self, name: str, *, deleted: bool = False) -> None:
         """Remove the declaration of a queue."""
 
+
+class JobTransactions(Protocol):
+    """The part of `Transactions` that jobs depend on."""
+
+    @property
+    def outboxes(self) -> JobOutboxes | None:
+        """None unless the application has declared an outbox."""
+
     def transaction_for(self, argument: object) -> object:
         """Return the transaction of a put with this `transaction` argument, or None."""
 
@@ -166,6 +170,10 @@ class JobBroker(Protocol):
     @property
     def holder(self) -> JobHolder:
         """The settings, the declarations and the state of the database."""
+
+    @property
+    def transactions(self) -> JobTransactions:
+        """The outboxes, and the transaction that a call takes part in."""
 
     @property
     def backend(self) -> Backend:

@@ -42,7 +42,7 @@ class NamedJob:
         """
         job = self.stub
         if not self._has_queue:
-            job = self._with_queue(self._broker.holder.transaction_for(job.transaction))
+            job = self._with_queue(self._broker.transactions.transaction_for(job.transaction))
         return self._untyped(job.enqueue(*args, **kwargs))
 
     async def aenqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
@@ -51,7 +51,7 @@ class NamedJob:
 
         job = self.stub
         if not self._has_queue:
-            transaction = await self._broker.holder.atransaction_for(job.transaction)
+            transaction = await self._broker.transactions.atransaction_for(job.transaction)
             job = await to_thread_or_here(self._with_queue, transaction)
         return self._untyped(await job.aenqueue(*args, **kwargs))
 

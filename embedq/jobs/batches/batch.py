@@ -21,7 +21,7 @@ def store_batch(broker: JobBroker, batch: CallBatch) -> str:
     """Store the calls with their batch, and return its id."""
     calls = batch.calls
     arguments = {id(call.job.transaction): call.job.transaction for call in calls}
-    if any(broker.holder.transaction_for(each) is not None for each in arguments.values()):
+    if any(broker.transactions.transaction_for(each) is not None for each in arguments.values()):
         raise InvalidOption(
             "enqueue_batch cannot store its calls in a transaction",
             hint="call it after the commit, or enqueue a job that calls gather()",

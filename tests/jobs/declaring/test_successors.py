@@ -168,7 +168,7 @@ def test_successor_in_an_outbox_is_stored_while_the_call_is_unfinished(chain, tm
     def first():
         with closing(connect()) as connection, connection:
             chain.poll.using(transaction=connection).enqueue(2)
-        chain.broker.holder.outboxes.relay_now()
+        chain.broker.transactions.outboxes.relay_now()
         fail_once()
 
     chain.broker.outbox(connect).create_table()
