@@ -6,23 +6,38 @@ import builtins
 import inspect
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from embedq.broker.async_variant import async_variant
 from embedq.broker.monitoring.streams import StreamStatus, stream_not_found
 from embedq.errors import InvalidOption, invalid_value
 from embedq.limits import LIMITS
 from embedq.names import STREAM_QUEUE_PREFIX, is_stream_queue
+from embedq.node.backend import BackendHolder
 from embedq.policy import RetryPolicy
 from embedq.workers.consumer.signature import describe_handler
 
 if TYPE_CHECKING:
-    from embedq.app.broker import Broker
     from embedq.broker.streams import StreamAction
+    from embedq.workers.consumer.spec import ConsumerSpec
 
 #: A stream reports a change within a second, so it is still idle if it remains so for longer.
 _IDLE_POLLS: Final = 8
 _POLL_S: Final = 0.25
+
+
+class StreamBroker(Protocol):
+    """The part of `Broker` that runs the consumer of each stream."""
+
+    @property
+    def running(self) -> bool:
+        """Whether the broker has been started and not stopped."""
+
+    def queue(self, name: str, *, max_attempts: int | None, max_crashes: int) -> object:
+        """Declare a queue."""
+
+    def add_consumer(self, spec: ConsumerSpec) -> None:
+        """Register a consumer."""
 
 
 class Streams:
@@ -33,13 +48,14 @@ class Streams:
     methods with a name raise StreamNotFound if no process has started such a stream.
     """
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, holder: BackendHolder, broker: StreamBroker) -> None:
+        self._holder = holder
         self._broker = broker
         self._functions: dict[str, Callable[..., Any]] = {}
 
     def list(self) -> builtins.list[StreamStatus]:
         """Return the status of each stream, in name order."""
-        return self._broker.holder.view.stream_list()
+        return self._holder.view.stream_list()
 
     def status(self, name: str) -> StreamStatus:
         """Return the status of a stream."""
@@ -75,7 +91,7 @@ class Streams:
     alist = async_variant(list)  # noqa: A003
 
     def _control(self, name: str, action: StreamAction) -> None:
-        self._broker.backend.admin.stream_control(check_stream_name(name), action)
+        self._holder.backend.admin.stream_control(check_stream_name(name), action)
 
     def add(
         self,
@@ -100,7 +116,7 @@ class Streams:
 
     def wait_until_idle(self) -> None:
         """Block until this process's streams have ended, are paused, or find no new data."""
-        runner, idle_polls = self._broker.holder.runner, 0
+        runner, idle_polls = self._holder.runner, 0
         queues = [pool.spec.queue for pool in runner.pools] if runner else []
         names = {
             each.removeprefix(STREAM_QUEUE_PREFIX) for each in filter(is_stream_queue, queues)

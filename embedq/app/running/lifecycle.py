@@ -11,12 +11,13 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from embedq.app.redefinition import warn_about_old_handlers
+from embedq.app.redefinition import Redefinable, warn_about_old_handlers
 from embedq.app.running.backlog import log_backlog
 from embedq.app.running.join import stop_after
 from embedq.clock import SystemClock
 from embedq.errors import EmbedqError, UsageError, WrongVersion, join_hint
 from embedq.ipc.routes import IN_PROCESS
+from embedq.node.backend import BackendHolder
 from embedq.node.failed_exit import current_failure
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.policy import Duration
@@ -27,12 +28,12 @@ from embedq.support.fork import detect_fork
 from embedq.support.imports import imported_module
 from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.locks import LazyRLock
+from embedq.workers.consumer.registry import Consumers
 from embedq.workers.hooks.hooks import PreserveError
 
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.app.broker import Broker
     from embedq.app.listeners import ListenerService
     from embedq.app.running.standby import Standby
     from embedq.node.roles import Node
@@ -70,10 +71,11 @@ class Lifecycle:
     which repeats the start later. The broker counts as started meanwhile.
     """
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
-        self._holder = broker.holder
-        self._consumers = broker.consumers
+    def __init__(self, holder: BackendHolder, consumers: Consumers, owner: Redefinable) -> None:
+        self._holder = holder
+        self._consumers = consumers
+        #: The broker. This reference keeps it alive during a run or a standby.
+        self._owner = owner
         self._transition = LazyRLock()
         self._state = State.STOPPED
         #: Set while `run` is active.
@@ -189,7 +191,7 @@ class Lifecycle:
             hint = "correct the error, and restart this process"
             logging.getLogger("embedq").exception("%s; %s", text, hint)
             self._holder.start_failure = f"{text}: {type(error).__name__}; {hint}"
-            self._broker.stop()
+            self._owner.stop()
 
     @contextmanager
     def _starting(
@@ -234,7 +236,7 @@ class Lifecycle:
                     self._holder.runner, self.loop = manager, loop
                 self._end_standby()
                 node.set_consumers(self._consumers, manager.has_consumers)
-                _running[self] = self._broker
+                _running[self] = self._owner
                 if signals is not None:  # before the first handler, which may call `stop`
                     manager.request_stop = self.request_stop
                 self._state = State.CALLING_HOOKS
@@ -289,7 +291,7 @@ class Lifecycle:
 
     def warn_about_old_handlers(self) -> None:
         """Warn if another running broker has an older definition of one of the handlers."""
-        warn_about_old_handlers(self._broker, list(_running.values()))
+        warn_about_old_handlers(self._owner, list(_running.values()))
 
     def _check_unknown_calls(self, manager: ConsumerManager) -> None:
         """Start the check in a worker without jobs. Otherwise the first job has registered it."""
@@ -580,4 +582,4 @@ class Lifecycle:
 
 
 #: Keeps running brokers reachable, because their threads outlive the application's references.
-_running: dict[Lifecycle, Broker] = {}
+_running: dict[Lifecycle, Redefinable] = {}

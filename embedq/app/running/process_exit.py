@@ -25,7 +25,7 @@ import threading
 import time
 import weakref
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from embedq.broker.waiting import exit_waits
 from embedq.support import executors  # registers the hook of ThreadPoolExecutor before ours
@@ -34,14 +34,39 @@ from embedq.support.imports import imported_module
 from embedq.workers.calling.exit_refusals import is_exiting
 
 if TYPE_CHECKING:
-    from embedq.app.running.lifecycle import Lifecycle
+    from embedq.workers.manager import ConsumerManager
+
+
+class Stoppable(Protocol):
+    """The part of `Lifecycle` that the exit depends on."""
+
+    #: Whether the broker stops without waiting for the application's threads.
+    is_in_server: bool
+    #: The non-daemon threads that may end only when the broker stops.
+    own_threads: frozenset[threading.Thread]
+
+    @property
+    def is_started_here(self) -> bool:
+        """Whether this process has started the broker, instead of inheriting it by a fork."""
+
+    @property
+    def manager(self) -> ConsumerManager | None:
+        """The consumers of the current run, or None if the broker is stopped."""
+
+    @property
+    def path(self) -> str:
+        """The database of the current run."""
+
+    def stop_at_exit(self) -> None:
+        """Stop the consumers, and leave the database open for exit handlers."""
+
 
 _POLL_S: Final = 0.02
 #: The brokers that have been started, in the order of their latest start.
-_lifecycles: weakref.WeakKeyDictionary[Lifecycle, None] = weakref.WeakKeyDictionary()
+_lifecycles: weakref.WeakKeyDictionary[Stoppable, None] = weakref.WeakKeyDictionary()
 
 
-def register(lifecycle: Lifecycle) -> None:
+def register(lifecycle: Stoppable) -> None:
     """Stop a broker that has just started if it is still running when the process exits."""
     exit_waits.forget(lifecycle.path)
     _lifecycles.pop(lifecycle, None)
@@ -113,13 +138,13 @@ def _on_last_thread_end() -> None:
         executors.set_stop_pending(is_pending=False)
 
 
-def _started() -> list[Lifecycle]:
+def _started() -> list[Stoppable]:
     detect_fork()
     lifecycles = (reference() for reference in _lifecycles.keyrefs())
     return [each for each in lifecycles if each is not None and each.is_started_here]
 
 
-def _stop(lifecycles: list[Lifecycle]) -> None:
+def _stop(lifecycles: list[Stoppable]) -> None:
     """Stop the brokers, latest first. An exception would make Python skip the rest of step 1."""
     managers = {manager: each.path for each in lifecycles if (manager := each.manager)}
     for manager in managers:
