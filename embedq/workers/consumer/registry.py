@@ -43,13 +43,14 @@ class Consumers:
         get_path: Callable[[], str] = str,
         set_path: Callable[[str, str | None], object] = lambda _path, _keys: None,
         limits: Limits = LIMITS,
+        redact_line: Callable[[str], str] = str,
     ) -> None:
         #: The broker's limits. Its worker processes apply the raised ones.
         self.limits = limits
         #: Returns the broker's `redact` setting.
         self.redact = redact
         #: Redacts a log line of the application.
-        self.redact_line: Callable[[str], str] = str
+        self.redact_line = redact_line
         #: Return and replace the broker's database path.
         self.get_path = get_path
         self.set_path = set_path
