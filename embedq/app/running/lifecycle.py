@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from embedq.app.listeners import ListenerService
     from embedq.app.running.standby import Standby
+    from embedq.broker.backend import Backend
     from embedq.node.roles import Node
     from embedq.workers.manager import ConsumerManager
     from embedq.workers.shutdown import Report, Signals
@@ -71,11 +72,20 @@ class Lifecycle:
     which repeats the start later. The broker counts as started meanwhile.
     """
 
-    def __init__(self, holder: BackendHolder, consumers: Consumers, owner: Redefinable) -> None:
+    def __init__(
+        self,
+        holder: BackendHolder,
+        consumers: Consumers,
+        *,
+        owner: Redefinable,
+        before_consumers: Callable[[Backend], object],
+    ) -> None:
         self._holder = holder
         self._consumers = consumers
         #: The broker. This reference keeps it alive during a run or a standby.
         self._owner = owner
+        #: Called before a run starts its consumers. It can refuse the start by raising an error.
+        self._before_consumers = before_consumers
         self._transition = LazyRLock()
         self._state = State.STOPPED
         #: Set while `run` is active.
@@ -246,7 +256,7 @@ class Lifecycle:
                 with self._lock():
                     if self.manager is manager:
                         self._state = State.STARTING
-                        self._consumers.prepare_start(node.backend)
+                        self._before_consumers(node.backend)
                         manager.start()
                         manager.add_service(ProcessReporter(node, manager, self._listener_stats))
                         self._check_unknown_calls(manager)
