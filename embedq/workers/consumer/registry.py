@@ -55,8 +55,6 @@ class Consumers:
         self.get_path = get_path
         self.set_path = set_path
         self.services: list[Service | ServiceFactory] = []
-        #: Called with the backend before a run starts its consumers. It can refuse the start.
-        self.prepare_start: Callable[[Backend], object] = lambda _: None
         #: Whether the process was started to be a worker, even if it has no consumers.
         self.is_worker = False
         self.hooks = Hooks()
