@@ -46,7 +46,7 @@ class JobProducer:
             [options] = self._with_context([options])
         if "unique_key" in options:
             [options] = with_caller([options])
-        if (transaction := holder.transaction_for(transaction)) is not None:
+        if (transaction := self._broker.transactions.transaction_for(transaction)) is not None:
             batches = {queue: ([bytes(body)], [options])}
             [receipt] = self._batches.put_in_outbox(batches, None, transaction)
         else:
@@ -66,7 +66,9 @@ class JobProducer:
             [options] = self._with_context([options])
         if "unique_key" in options:
             [options] = with_caller([options])
-        if (transaction := await holder.atransaction_for(transaction)) is not None:
+        if (
+            transaction := await self._broker.transactions.atransaction_for(transaction)
+        ) is not None:
             batches = {queue: ([bytes(body)], [options])}
             [receipt] = await self._batches.aput_in_outbox(batches, None, transaction)
         else:
@@ -88,7 +90,7 @@ class JobProducer:
         batch = CallBatch(calls, self, self._broker.holder.limits)
         if not batch.by_queue:
             return []
-        transaction = self._broker.holder.transaction_for(batch.transaction(transaction))
+        transaction = self._broker.transactions.transaction_for(batch.transaction(transaction))
         batches = {
             name: (bodies, with_caller(self._with_context(options)))
             for name, (bodies, options) in batch.by_queue.items()
@@ -115,7 +117,9 @@ class JobProducer:
         batch = CallBatch(calls, self, self._broker.holder.limits)
         if not batch.by_queue:
             return []
-        transaction = await self._broker.holder.atransaction_for(batch.transaction(transaction))
+        transaction = await self._broker.transactions.atransaction_for(
+            batch.transaction(transaction)
+        )
         batches = {
             name: (bodies, with_caller(self._with_context(options)))
             for name, (bodies, options) in batch.by_queue.items()

@@ -404,7 +404,7 @@ class JobActions:
 
     def _select(self, ids: Iterable[str]) -> tuple[dict[int, str], list[str]]:
         """Return the ids of stored jobs by seq, and the ids of calls that are in an outbox."""
-        backend, outboxes, pending = self._broker.backend, self._broker.holder.outboxes, {}
+        backend, outboxes, pending = self._broker.backend, self._broker.transactions.outboxes, {}
         ids = checked_ids(ids)
         if outboxes is not None:
             unknown = (id for id in filter(is_outbox_id, ids) if not backend.admin.outbox_job(id))
