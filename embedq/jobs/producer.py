@@ -46,7 +46,8 @@ class JobProducer:
             [options] = self._with_context([options])
         if "unique_key" in options:
             [options] = with_caller([options])
-        if (transaction := self._broker.transactions.transaction_for(transaction)) is not None:
+        transaction = self._broker.transactions.transaction_for(transaction)
+        if transaction is not None:
             batches = {queue: ([bytes(body)], [options])}
             [receipt] = self._batches.put_in_outbox(batches, None, transaction)
         else:
@@ -66,9 +67,8 @@ class JobProducer:
             [options] = self._with_context([options])
         if "unique_key" in options:
             [options] = with_caller([options])
-        if (
-            transaction := await self._broker.transactions.atransaction_for(transaction)
-        ) is not None:
+        transaction = await self._broker.transactions.atransaction_for(transaction)
+        if transaction is not None:
             batches = {queue: ([bytes(body)], [options])}
             [receipt] = await self._batches.aput_in_outbox(batches, None, transaction)
         else:
