@@ -6,7 +6,7 @@ calls its handler.
 Modules by subject:
 
 - Declaring a consumer: `consumer`, `hooks`.
-- Start and stop: `manager`, `shutdown`, `services`, `supervision`.
+- Start and stop: `manager`, `shutdown`, `signal_handlers`, `services`, `supervision`.
 - The path of a message, in order: `pools`, `claiming`, `calling`, `outcomes`, `reporting`.
 - Inside a worker process: `child`.
 - Django and Sentry: `integrations`.

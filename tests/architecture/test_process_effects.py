@@ -138,7 +138,7 @@ ANY_BROKER = {
     "fork hook of embedq.support.fork": 1,
     "fork hook of embedq.support.lazy_modules": 1,
     "fork hook of embedq.support.spawning": 1,
-    "fork hook of embedq.workers.shutdown": 1,
+    "fork hook of embedq.workers.signal_handlers": 1,
 }
 STARTED = ANY_BROKER | {"exit handler of embedq.app.running.process_exit": 1}
 HOST = STARTED | {"fork hook of embedq.support.fork": 2}

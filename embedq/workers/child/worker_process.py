@@ -90,7 +90,7 @@ from embedq.workers.reporting.console_log import (
     name_jobs_in_last_resort,
 )
 from embedq.workers.reporting.metrics_reporter import MetricsReporter
-from embedq.workers.shutdown import install_handler
+from embedq.workers.signal_handlers import install_handler
 from embedq.workers.supervision import supervised_thread
 
 #: Seconds that a worker has to finish its message after the application has died.

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-from embedq.workers.shutdown import install_handler, uninstall_handler
+from embedq.workers.signal_handlers import install_handler, uninstall_handler
 
 _log = logging.getLogger("embedq.workers")
 
