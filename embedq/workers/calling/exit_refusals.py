@@ -14,7 +14,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from embedq.decisions import Reject
-from embedq.workers.consumer.spec import ConsumerSpec, Route
+from embedq.workers.consumer.routes import Route
+from embedq.workers.consumer.spec import ConsumerSpec
 from embedq.workers.outcomes import PermanentFailure
 
 if TYPE_CHECKING:

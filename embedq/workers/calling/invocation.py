@@ -10,7 +10,7 @@ from embedq.broker.settlement.delivery import Delivery
 from embedq.broker.state import Lease
 from embedq.workers.calling.batches import Batch
 from embedq.workers.calling.cancellation_watch import CancellationWatch
-from embedq.workers.consumer.spec import Route
+from embedq.workers.consumer.routes import Route
 from embedq.workers.integrations.sentry_scopes import SentryScopes
 
 #: "forced" is the forced cancellation of an interruptible job.

@@ -51,7 +51,8 @@ from embedq.workers.calling.batches import Batch
 from embedq.workers.calling.cancellation_watch import CancellationWatch
 from embedq.workers.calling.invocation import CancelReason, Invocation, KeepCall, Settlements
 from embedq.workers.consumer.groups import KnownGroup, restore_group
-from embedq.workers.consumer.spec import ConsumerSpec, Route
+from embedq.workers.consumer.routes import Route
+from embedq.workers.consumer.spec import ConsumerSpec
 from embedq.workers.hooks.hooks import Hooks, PreserveError
 from embedq.workers.integrations.sentry_scopes import fork_scopes
 from embedq.workers.outcomes import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from embedq.broker.limits.options import parse_limits, parse_quotas
 from embedq.clock import parse_duration
@@ -16,7 +16,10 @@ from embedq.policy import RetryPolicy
 from embedq.support.sizes import parse_size
 from embedq.workers.consumer.option_types import ConsumerOptions
 from embedq.workers.consumer.signature import Signature, is_async, read_signature
-from embedq.workers.consumer.spec import PREFETCH_MAX, ConsumerSpec, Harness, reference_to
+from embedq.workers.consumer.spec import PREFETCH_MAX, ConsumerSpec, reference_to
+
+if TYPE_CHECKING:
+    from embedq.workers.calling.harness import Harness
 
 Duration = str | float | timedelta
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -18,60 +18,13 @@ from embedq.workers.consumer.signature import Signature, describe_handler
 
 if TYPE_CHECKING:
     from embedq.broker.redaction.redactor import Redactor
-    from embedq.workers.calling.invocation import Invocation, Settlements
-    from embedq.workers.calling.runner import Runner
-    from embedq.workers.services import Service
+    from embedq.workers.calling.harness import Harness
+    from embedq.workers.consumer.routes import Router
 
 #: The maximum number of messages that one claim prefetches.
 PREFETCH_MAX: Final = 512
 _DEFAULT_RETRY: Final = RetryPolicy()
 _MOVE_HINT = "move it to the top level of a module, where another process can import it"
-
-
-class Route(msgspec.Struct, frozen=True):
-    """The function and the options with which one message is handled."""
-
-    #: Receives the body and the delivery.
-    call: Callable[..., Any]
-    is_async: bool
-    timeout: float | None
-    retry: RetryPolicy
-    #: Whether the attempt also fails if the function returns normally after its timeout.
-    strict_timeout: bool = False
-    #: The name of the job, or None for the consumer's own handler.
-    job: str | None = None
-    #: Wraps a function that calls the hooks and `call`, so that it runs as a part of the job.
-    enclose: Callable[[Callable[..., Any]], Callable[..., Any]] | None = None
-    #: Whether `enclose` is also needed without hooks.
-    stores_logs: bool = False
-    #: Whether a forced cancellation of the job stops the function.
-    interruptible: bool = False
-
-
-class Router(Protocol):
-    """Selects a route for each message of a consumer; implemented for jobs. Thread-safe."""
-
-    #: Whether any of the consumer's own routes is async.
-    uses_loop: bool
-    #: The names of the jobs that are declared with the consumer's queue.
-    members: Sequence[str]
-    #: In a worker process: the application's `modules`, which `route` imports when it needs one.
-    importable: Mapping[str, str]
-
-    def modules(self) -> dict[str, str]:
-        """Return the module of each job, unless that is the main module."""
-
-    def route(self, body: bytes) -> Route | None:
-        """Return a message's route, or None to use the consumer's handler. Must not raise."""
-
-    def route_of(self, name: str) -> Route | None:
-        """Return the route of a job, or None if the job is unknown."""
-
-    def key_and_cost(self, body: bytes) -> tuple[str, int]:
-        """Return the limit key and the cost of a call. Must not raise."""
-
-    def attempt_limits(self) -> dict[str, int | None]:
-        """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
 
 
 class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
@@ -119,6 +72,11 @@ class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
     queue_retry: Callable[[], RetryPolicy | None] = lambda: None
     #: Set on registration. The broker's consumers of the group, including this one.
     members: Sequence[ConsumerSpec] = ()
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the broker has this consumer, and no later declaration has replaced it."""
+        return self in self.members
 
     @property
     def computes_limits(self) -> bool:
@@ -232,25 +190,3 @@ def _not_importable(what: str, hint: str) -> InvalidOption:
         hint=hint,
         argument="pool",
     )
-
-
-class Harness(Protocol):
-    """Wraps the handler calls of one consumer; implemented for Spark. Must be thread-safe."""
-
-    def adapt(self, function: Callable[..., object]) -> Callable[..., object]:
-        """Return the function to call with the body and delivery in place of `function`."""
-
-    def service(self, runner: Runner, /) -> Service | None:
-        """Return a `Service` that runs as long as the consumer, or None."""
-
-    def call(
-        self, runner: Runner, invocation: Invocation, handler: Callable[[], object], /
-    ) -> Settlements:
-        """Call `handler` for an invocation, and return the settlements.
-
-        Exceptions from the handler must not propagate.
-        """
-
-    @property
-    def cancel_grace_s(self) -> float:
-        """Seconds that a handler has to stop after cancellation."""
