@@ -36,8 +36,8 @@ from embedq.spark.streams.progress import ProgressReader
 from embedq.storage.read.streams import StreamRecord
 from embedq.support.printable import escape_controls
 from embedq.support.spark_errors import headline
+from embedq.workers.calling.harness import HarnessRunner
 from embedq.workers.calling.invocation import Invocation, Settlements
-from embedq.workers.calling.runner import Runner
 from embedq.workers.consumer.options import make_spec, spark_harness
 from embedq.workers.consumer.signature import describe_handler
 from embedq.workers.consumer.spec import ConsumerSpec
@@ -122,14 +122,14 @@ class StreamHarness:
         self.is_stopping = False
         self._local = threading.local()
 
-    def service(self, runner: Runner) -> Service:
+    def service(self, runner: HarnessRunner) -> Service:
         """Store the stream, and return the service that starts and stops its runs."""
         runner.backend.admin.stream_declare(self.name)
         self.is_stopping = False
         return _Controller(self, runner)
 
     def call(
-        self, runner: Runner, invocation: Invocation, handler: Callable[[], object]
+        self, runner: HarnessRunner, invocation: Invocation, handler: Callable[[], object]
     ) -> Settlements:
         """Run the query until it ends or is stopped."""
         # A message that is redelivered after a crash is a suspect, and others would wait for its
@@ -153,7 +153,7 @@ class StreamHarness:
 class _Controller(ServiceThread):
     """Requests a run while the stream is due, and stops this process's run when it is not."""
 
-    def __init__(self, harness: StreamHarness, runner: Runner) -> None:
+    def __init__(self, harness: StreamHarness, runner: HarnessRunner) -> None:
         super().__init__(f"embedq-stream-{harness.name}", self._poll, stop_timeout_s=0)
         self._harness, self._runner = harness, runner
         self._submit_watch = harness.spark.service(runner)
@@ -174,7 +174,7 @@ class _Controller(ServiceThread):
 
     def _poll(self, _: ServiceThread) -> None:
         harness, spec = self._harness, self._runner.spec
-        while spec in spec.members:  # until a new declaration replaces it
+        while spec.is_registered:
             run = harness.run
             generation = None if run is None else run.generation  # read before the record
             with suppress(EmbedqError):  # the consumer reports an unavailable host
@@ -190,7 +190,9 @@ class _Controller(ServiceThread):
 class StreamRun:
     """One run of a stream, from the claim of its message until its query has stopped."""
 
-    def __init__(self, harness: StreamHarness, runner: Runner, invocation: Invocation) -> None:
+    def __init__(
+        self, harness: StreamHarness, runner: HarnessRunner, invocation: Invocation
+    ) -> None:
         self._harness, self._runner, self._invocation = harness, runner, invocation
         self._backend, self._cancelled = runner.backend, invocation.deliveries[0].cancelled
         # The harness refuses writes through the handler's own delivery once it is cancelled.
