@@ -62,7 +62,7 @@ from embedq.workers.outcomes import (
     describe_error,
     returned_decision,
 )
-from embedq.workers.reporting.attempt_log import AttemptLog
+from embedq.workers.reporting.attempt_log import AttemptLog, LogForwarding
 
 if TYPE_CHECKING:
     from embedq.ipc.client.handles import RemoteGroup, RemoteLease
@@ -83,12 +83,16 @@ class Runner:
         spec: ConsumerSpec,
         rng: Rng | None = None,
         hooks: Hooks | None = None,
+        *,
+        keep_call: KeepCall | None = None,
+        on_fatal_error: Callable[[Runner, EmbedqError], object] | None = None,
+        log_forwarding: LogForwarding | None = None,
     ) -> None:
         self.backend = backend
         self.group = group
         self.spec = spec
         self.hooks = hooks or Hooks()
-        self.attempt_log = AttemptLog(backend, spec, self.hooks)
+        self.attempt_log = AttemptLog(backend, spec, self.hooks, log_forwarding)
         self.metrics = ConsumerMetrics(spec.queue, spec.group)
         #: When any thread of the consumer may next report that there is no host.
         self.report_no_host_at = float("-inf")
@@ -100,9 +104,8 @@ class Runner:
         #: The leases of timed-out calls that the drain has deliberately left unsettled.
         self.kept_leases: set[Lease] = set()
         #: See `ConsumerManager.keep_call`.
-        self.keep_call: KeepCall | None = None
-        #: Stops the consumer for an error that only a new process can resolve. Its pool sets it.
-        self.stop_consumer: Callable[[EmbedqError], object] = self.report_error
+        self.keep_call = keep_call
+        self._on_fatal_error = on_fatal_error
         #: The seqs of the messages whose handler has failed because the process is exiting.
         self._refused: set[int] = set()
         self._queue_id = group.queue.id  # the handle changes when the queue is created again
@@ -500,6 +503,16 @@ class Runner:
             return []
         leases = cast("list[RemoteLease]", list(cast("RemoteGroup", self.group).leases.values()))
         return [each for each in leases if not (each.for_listener or each.is_pulled)]
+
+    def stop_consumer(self, error: EmbedqError) -> None:
+        """Stop the consumer because of an error that only a new process can resolve.
+
+        Without `on_fatal_error`, the error is only reported.
+        """
+        if self._on_fatal_error is None:
+            self.report_error(error)
+        else:
+            self._on_fatal_error(self, error)
 
     def report_error(self, error: Exception) -> bool:
         """Emit `consumer_error` and return whether the error is permanent.

@@ -84,6 +84,7 @@ from embedq.workers.pools.worker_status import (
     as_doubles,
     poll_interval,
 )
+from embedq.workers.reporting.attempt_log import LogForwarding
 from embedq.workers.reporting.console_log import (
     ConsoleHandler,
     ConsoleOptions,
@@ -261,8 +262,8 @@ class Worker:
             _use_queue_retry(spec, described)
         if spec.router is not None:
             spec.router.importable = self._config.job_modules or {}
-        runner = Runner(backend, group, spec, hooks=self._hooks)
-        runner.attempt_log.forward(self._sender.send_log, info=self._config.logs_info)
+        forwarding = LogForwarding(self._sender.send_log, self._config.logs_info)
+        runner = Runner(backend, group, spec, hooks=self._hooks, log_forwarding=forwarding)
 
         def fetch(settlements: Settlements, limit: int) -> Fetch:
             return backend.fetch(cast("RemoteGroup", runner.group), settlements, limit)

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -51,17 +51,34 @@ def logs_info() -> bool:
     return _jobs.isEnabledFor(logging.INFO) or _failures.isEnabledFor(logging.INFO)
 
 
+class LogForwarding(NamedTuple):
+    """How a worker process sends its records to the application."""
+
+    send: Callable[[LogEntry], object]
+    #: The result of `logs_info` in the application.
+    logs_info: bool
+
+
 class AttemptLog:
     """Logs the attempts of one consumer. Thread-safe."""
 
-    def __init__(self, backend: Backend, spec: ConsumerSpec, hooks: Hooks | None = None) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        spec: ConsumerSpec,
+        hooks: Hooks | None = None,
+        forwarding: LogForwarding | None = None,
+    ) -> None:
         self._hooks = hooks or Hooks()
-        self._write: Callable[[LogEntry, BaseException | None], object] = LogEntry.write
-        self._logs_info: Callable[[], bool] = logs_info
+        self._forwarding = forwarding
         #: Returns whether `record` must also be called for a successful attempt.
-        self.wants_all: Callable[[], bool] = (
-            bool if spec.router is None else partial(_jobs.isEnabledFor, logging.INFO)
-        )
+        self.wants_all: Callable[[], bool]
+        if spec.router is None:
+            self.wants_all = bool
+        elif forwarding is None:
+            self.wants_all = partial(_jobs.isEnabledFor, logging.INFO)
+        else:
+            self.wants_all = partial(bool, forwarding.logs_info)
         self._backend = backend
         self._spec = spec
         self._lock = new_lock()
@@ -71,13 +88,14 @@ class AttemptLog:
         #: The handlers whose interruption has been explained.
         self._explained: set[str] = set()
 
-    def forward(self, send: Callable[[LogEntry], object], *, info: bool) -> None:
-        """Send the records to the application. `info` is the application's `logs_info`."""
-        self._write = lambda entry, _: send(
-            replace(entry, context=current_headers(self._hooks.variables))
-        )
-        self._logs_info = partial(bool, info)
-        self.wants_all = partial(bool, info and self._spec.router is not None)
+    def _write(self, entry: LogEntry, error: BaseException | None) -> None:
+        if self._forwarding is None:
+            entry.write(error)
+        else:
+            self._forwarding.send(replace(entry, context=current_headers(self._hooks.variables)))
+
+    def _logs_info(self) -> bool:
+        return logs_info() if self._forwarding is None else self._forwarding.logs_info
 
     def record(
         self,
