@@ -79,11 +79,9 @@ class SandboxRuntime(Runtime):
         self, node: Node, consumers: Consumers, loop: asyncio.AbstractEventLoop | None, /
     ) -> ConsumerManager:
         """Return a manager that starts no threads."""
-        manager = _IdleManager(node.backend, loop=loop, application=node)
-        if loop is not None and consumers.hooks.uses_loop:
-            manager.hooks = consumers.hooks
-            manager.worker = self._worker_of(consumers.hooks)
-        return manager
+        if loop is None or not consumers.hooks.uses_loop:
+            return _IdleManager(node, loop, Hooks(), None)
+        return _IdleManager(node, loop, consumers.hooks, self._worker_of(consumers.hooks))
 
     def prepare_run(self, join: Callable[[], object], /, *, burst: bool) -> bool:
         """Handle all messages now, so that `Broker.run` returns immediately."""
@@ -107,21 +105,30 @@ class SandboxRuntime(Runtime):
 
 
 class _IdleManager(ConsumerManager):
-    #: Set if async hooks use the application's loop, which can end before the sandbox.
-    worker: WorkerHooks | None = None
+    def __init__(
+        self,
+        node: Node,
+        loop: asyncio.AbstractEventLoop | None,
+        hooks: Hooks,
+        worker: WorkerHooks | None,
+    ) -> None:
+        super().__init__(node.backend, loop=loop, application=node)
+        self.hooks = hooks
+        #: Set if async hooks use the application's loop, which can end before the sandbox.
+        self._worker = worker
 
     def run_start_hooks(self) -> None:
         """Do nothing, because the sandbox calls them before the first handler."""
 
     async def arun_start_hooks(self) -> None:
         """Start the hooks that use the application's loop."""
-        if self.worker is not None:
-            await self.worker.astart()
+        if self._worker is not None:
+            await self._worker.astart()
 
     def run_stop_hooks(self) -> None:
         """Stop the hooks that use the application's loop."""
-        if self.worker is not None and not self._blocks_hooks():
-            self.worker.stop()
+        if self._worker is not None and not self._blocks_hooks():
+            self._worker.stop()
 
     def add(self, spec: ConsumerSpec, replaces: Sequence[ConsumerSpec] = ()) -> None:
         """Do nothing, because the sandbox calls the handlers."""

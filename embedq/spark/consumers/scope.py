@@ -71,6 +71,7 @@ class Scope:
         session: SparkSession | None,
         label: Callable[[], AbstractContextManager[object]] | None = None,
         handler: str = "",
+        redirection: global_objects.Redirection | None = None,
     ) -> None:
         self.key = uuid4().hex
         self.session = session
@@ -84,7 +85,7 @@ class Scope:
         #: False once the call has ended. Its threads can outlive it.
         self.is_running = True
         #: Set in an isolated run.
-        self.redirection: global_objects.Redirection | None = None
+        self.redirection = redirection
 
     @property
     def copy(self) -> SparkSession | None:
