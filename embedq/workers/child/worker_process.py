@@ -12,40 +12,29 @@ from __future__ import annotations
 
 import contextvars
 import faulthandler
-import importlib
 import logging
 import os
-import pkgutil
 import random
 import signal
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, MutableSequence, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
-from dataclasses import fields
 from functools import partial
 from types import FrameType
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, cast
 
-from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.core import HANDLER_OF
 from embedq.broker.dispositions import RELEASED, Ack
 from embedq.broker.state import Lease, Waiter
-from embedq.clock import SystemClock
-from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
+from embedq.errors import EmbedqError
 from embedq.ipc.client.engine import Fetch, RemoteEngine
-from embedq.ipc.client.handles import RemoteGroup, RemoteQueue
-from embedq.ipc.client.rebinding import Declarations, lost_names
-from embedq.ipc.keys import client_keys
-from embedq.ipc.protocol import KnownIds
-from embedq.limits import raised_only
-from embedq.platform.pipes import PipeEnd, descriptor_of
+from embedq.ipc.client.handles import RemoteGroup
+from embedq.platform.pipes import descriptor_of
 from embedq.platform.process_tree import SubprocessCleanup, descendants
-from embedq.platform.processes import resident_bytes
 from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, send_signal
-from embedq.policy import RetryPolicy
 from embedq.support.database_url import hide_password
 from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.printable import escape_controls
@@ -54,32 +43,31 @@ from embedq.telemetry.propagation import context_without
 from embedq.workers.calling.debugger import pause_timeouts_in_debugger
 from embedq.workers.calling.invocation import Invocation, Settlements
 from embedq.workers.calling.runner import Runner, count_released
+from embedq.workers.child.consumer_loading import LoadedConsumer, load_application
 from embedq.workers.child.hook_loading import load_hooks
-from embedq.workers.child.main_module import MainModule, UnguardedMain
-from embedq.workers.child.origin import Origin
+from embedq.workers.child.main_module import UnguardedMain
+from embedq.workers.child.queue_retry import use_queue_retry
 from embedq.workers.child.replacement import ReplacementPolicy, has_ended_before_abort
+from embedq.workers.child.worker_backend import WorkerBackend, open_group
+from embedq.workers.child.worker_config import WorkerChannels, WorkerConfig
 from embedq.workers.child.worker_context import (
     CURRENT_WORKER,
     EXIT_STARTUP_FAILED,
     EXIT_UNGUARDED,
     UNGUARDED_TEXT,
 )
+from embedq.workers.child.worker_limits import WorkerLimits
 from embedq.workers.child.worker_loop import WorkerLoop
 from embedq.workers.claiming.claims import Claimer
 from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher
-from embedq.workers.consumer.groups import KnownGroup, is_lost, restore_group
-from embedq.workers.consumer.registry import Consumers
-from embedq.workers.consumer.spec import ConsumerSpec, HandlerReference
-from embedq.workers.hooks.hooks import HookReference
-from embedq.workers.integrations import django_databases, django_urls
+from embedq.workers.consumer.spec import ConsumerSpec
+from embedq.workers.integrations import django_urls
 from embedq.workers.outcomes import gives_up_on_timeout
 from embedq.workers.pools.worker_status import (
     OUTDATED,
-    HaltFlag,
     Notification,
     NotificationSender,
     SignalAction,
-    WorkerEvents,
     WorkerStatus,
     as_doubles,
     poll_interval,
@@ -87,7 +75,6 @@ from embedq.workers.pools.worker_status import (
 from embedq.workers.reporting.attempt_log import LogForwarding
 from embedq.workers.reporting.console_log import (
     ConsoleHandler,
-    ConsoleOptions,
     name_jobs_in_last_resort,
 )
 from embedq.workers.reporting.metrics_reporter import MetricsReporter
@@ -102,60 +89,6 @@ CONNECT_TIMEOUT_S: Final = 10.0
 POSTGRES_CONNECT_TIMEOUT_S: Final = 30.0
 _FLUSH_TIMEOUT_S: Final = 1.0
 _STANDBY_POLL_S: Final = 0.02
-#: The entries of a described retry policy that name classes.
-_CLASS_FIELDS: Final = ("type", "retry_on", "give_up_on")
-
-
-class WorkerConfig(NamedTuple):
-    """The startup arguments of a worker. `max_messages` and `max_rss` trigger recycling."""
-
-    path: str
-    reference: HandlerReference
-    name: str
-    session: bytes
-    parent_session: bytes
-    max_messages: int | None = None
-    max_rss: int | None = None  # bytes
-    setup: tuple[str, ...] = ()
-    modules: tuple[str, ...] = ()
-    key_file: str | None = None  # set if `path` is a TCP address
-    complete_url: str | None = None  # set if `path` is a PostgreSQL URL; has the password
-    logs_info: bool = False
-    console: ConsoleOptions | None = None
-    factory: Origin | None = None
-    hooks: tuple[HookReference, ...] = ()
-    main: MainModule | None = None
-    test_databases: django_databases.Databases | None = None
-    group: KnownGroup | None = None  # as the application has declared it
-    session_name: str = ""  # `name` with the process and machine of the application
-    keeps_loggers_enabled: bool = False  # the application runs under a command of embedq
-    job_modules: dict[str, str] | None = None
-    queue_retry: dict[str, Any] | None = None  # the result of `describe_queue_retry`
-    urlconf: str | None = None  # set if the application has imported it
-    spawned_at: float = 0.0  # monotonic
-    known_ids: KnownIds | None = None  # identifies the database of `group`
-    declarations: Declarations | None = None
-    pauses_in_debugger: bool = False  # the application runs under `embedq dev`
-
-
-class WorkerChannels(NamedTuple):
-    """The channels from a worker to its pool.
-
-    `pipe` carries notifications and closes when the application dies. `crash_log` receives
-    faulthandler output. `cells` is the memory behind `WorkerStatus`.
-    """
-
-    pipe: PipeEnd
-    crash_log: PipeEnd
-    cells: MutableSequence[float]
-    halt_flag: HaltFlag
-
-
-class WorkerBackend(RemoteEngine):
-    """A worker's connection to the host."""
-
-    def announce(self) -> None:
-        """Do nothing: the application emits the startup events."""
 
 
 def main(config: WorkerConfig, channels: WorkerChannels) -> None:
@@ -207,7 +140,7 @@ class Worker:
             hide_password(config.complete_url)
         if config.pauses_in_debugger:
             pause_timeouts_in_debugger()
-        spec, consumers = _load_application(config)
+        spec, consumers = load_consumer(config)
         load_runtime_modules(can_host=False)  # A handler's timeout must not include this time.
         self._hooks = consumers.hooks
         load_hooks(self._hooks, config.hooks, config.main)
@@ -218,7 +151,7 @@ class Worker:
             ConsoleHandler.install(config.console, consumers.redact_line)
         elif config.keeps_loggers_enabled:
             name_jobs_in_last_resort()
-        backend = self._backend = self._make_backend(consumers)
+        backend = self._backend = WorkerBackend(config, consumers, self._sender)
         backend.open(POSTGRES_CONNECT_TIMEOUT_S if config.complete_url else CONNECT_TIMEOUT_S)
         CURRENT_WORKER.backend = backend
         CURRENT_WORKER.queue = spec.queue
@@ -237,29 +170,11 @@ class Worker:
         if signals:
             self._close()
 
-    def _make_backend(self, consumers: Consumers) -> WorkerBackend:
-        config = self._config
-        backend = WorkerBackend(
-            config.path,
-            keys=None if config.key_file is None else client_keys(config.key_file),
-            name=config.session_name or config.name,
-            session=config.session,
-            supervisor=config.parent_session,
-            known=config.known_ids,
-            host_timeout=None,
-            limits=raised_only(consumers.limits),  # the host enforces lowered limits
-        )
-        backend.declarations = config.declarations or backend.declarations
-        backend.redact = consumers.redact()
-        backend.events = WorkerEvents(self._sender)
-        backend.events.hide = backend.redact
-        return backend
-
     def _make_executor(self, spec: ConsumerSpec, backend: RemoteEngine) -> SerialExecutor:
-        group = _open_group(backend, spec, self._config.group)
+        group = open_group(backend, spec, self._config.group)
         backend.set_local_attempts(group, *spec.attempt_limits())
         if (described := self._config.queue_retry) is not None:
-            _use_queue_retry(spec, described)
+            use_queue_retry(spec, described)
         if spec.router is not None:
             spec.router.importable = self._config.job_modules or {}
         forwarding = LogForwarding(self._sender.send_log, self._config.logs_info)
@@ -337,42 +252,6 @@ class Worker:
         os._exit(EXIT_ORPHANED)
 
 
-class WorkerLimits:
-    """Applies `max_messages` and `max_rss` to a worker that has just started."""
-
-    def __init__(self, config: WorkerConfig, sender: NotificationSender) -> None:
-        self._config = config
-        self._sender = sender
-        self._ready_at = SystemClock.monotonic()
-        self._messages = 0
-        self._is_near = False
-        if config.max_rss is not None and (rss := resident_bytes(os.getpid())) >= config.max_rss:
-            sender.send_now(Notification("above_max_rss", str(rss)))
-
-    def call_started(self, count: int) -> None:
-        """Count a call's messages, and request the successor in time for it to start."""
-        config, before = self._config, self._messages
-        self._messages += count
-        if config.max_messages is None or self._is_near:
-            return
-        rate = before / max(SystemClock.monotonic() - self._ready_at, 1e-6)
-        if config.max_messages - self._messages <= rate * (self._ready_at - config.spawned_at):
-            self._is_near = True
-            self._sender.send_now(Notification("near_limit"))
-
-    def check(self) -> bool:
-        """Return whether another call may start. Otherwise, report the limit."""
-        config = self._config
-        if config.max_messages is not None and self._messages >= config.max_messages:
-            reason = f"{self._messages} messages"
-        elif config.max_rss is not None and (rss := resident_bytes(os.getpid())) >= config.max_rss:
-            reason = f"{rss >> 20} MB of memory"
-        else:
-            return True
-        self._sender.send_now(Notification("recycle", reason))
-        return False
-
-
 def _describe_startup_error(error: BaseException) -> tuple[str, int]:
     """Return the text for the application, and the exit code."""
     if isinstance(error, SystemExit) and error.code == EXIT_UNGUARDED:
@@ -391,134 +270,16 @@ class NoHandler(EmbedqError):
     hint = "declare consumers at the top level of a module that can be imported"
 
 
-class LoadedConsumer(NamedTuple):
-    """A consumer and the registry that contains it."""
-
-    spec: ConsumerSpec
-    consumers: Consumers
-
-
-def describe_queue_retry(spec: ConsumerSpec) -> dict[str, Any] | None:
-    """Return the queue's policy for a worker, which may not import the module that declares it.
-
-    Classes are given by name, so that one which the worker cannot import does not stop it.
-    """
-    if (policy := spec.queue_retry()) is None:
-        return None
-    values = {each.name: getattr(policy, each.name) for each in fields(RetryPolicy)}
-    values["type"] = (type(policy),)
-    for key in _CLASS_FIELDS:
-        values[key] = [f"{each.__module__}:{each.__qualname__}" for each in values[key]]
-    return values
-
-
-def _open_group(
-    backend: RemoteEngine, spec: ConsumerSpec, known: KnownGroup | None
-) -> RemoteGroup:
-    """Return the consumer's group, and restore it if it was lost before this worker began."""
-    if known is None:
-        return backend.group(backend.declare(spec.queue, {}), spec.group)
-    inherited = RemoteQueue(QueueInfo(known.queue_id, spec.queue, known.policy, False, ()))
-    try:
-        queue = backend.existing_queue(spec.queue)
-    except QueueNotFound:
-        queue = inherited
-    group = next((each for each in queue.groups if each.id == known.id), None)
-    if backend.replaced_after is not None:  # the id can belong to another group
-        inherited.add_group(GroupInfo(known.id, spec.group))
-        lost = lost_names(backend.admin, {spec.queue: inherited}, backend.replaced_after)
-        backend.declarations.repeat(backend.admin, lost)
-        return backend.group(backend.declare(spec.queue, {}), spec.group, "beginning")
-    if group is None:
-        group = RemoteGroup(GroupInfo(known.id, spec.group), queue)
-        if any(each.name == spec.group for each in queue.groups):
-            known = known._replace(queue_id=queue.id)  # already restored, so keep its settings
-        try:  # only the error tells a lost group from a deleted one
-            backend.wait_claim(group, 1, 0.0)
-        except GroupNotFound as error:
-            if is_lost(error):
-                return cast("RemoteGroup", restore_group(backend, spec, known))
-    return group  # if it was deleted, the first claim stops the consumer
-
-
-def _use_queue_retry(spec: ConsumerSpec, described: dict[str, Any]) -> None:
-    """Use the application's policy for the queue, or else the one that the worker has declared."""
-    try:
-        values = described | {
-            key: tuple(map(pkgutil.resolve_name, described[key])) for key in _CLASS_FIELDS
-        }
-        policy = values.pop("type")[0](**values)
-    except Exception:  # noqa: BLE001  # it imports the modules of the exception classes
-        if spec.retry is None and spec.queue_retry() is None:
-            logging.getLogger("embedq.workers").warning(
-                "queue %r: worker processes use the default backoff and retry every error, "
-                "because they cannot import a class of the queue's retry policy; define it at "
-                "the top level of a module",
-                spec.queue,
-            )
-    else:
-        spec.queue_retry = lambda: policy
-
-
-def _load_application(config: WorkerConfig) -> LoadedConsumer:
-    """Run the application code that registers the worker's consumer."""
-    django_databases.use(config.test_databases or {})
-    if config.main is not None and "__main__" in (config.reference.module, *config.modules):
-        config.main.load(required=config.reference.module == "__main__")
-    for name in config.setup:
-        pkgutil.resolve_name(name)()
-    # Until the consumer is found, these may be the only references to its broker.
-    applications = [] if config.factory is None else [config.factory.load()]
-    for name in config.modules:
-        importlib.import_module(name)
-    loaders: list[Callable[[], object]] = [
-        each.origin.load for each in config.hooks if each.origin
-    ]
-    if config.main is not None:
-        loaders.append(partial(config.main.load, required=False))
-    for load in loaders:
-        try:
-            return load_consumer(config.reference, config.path, config.key_file)
-        except NoHandler:
-            applications.append(load())
-    return load_consumer(config.reference, config.path, config.key_file)
-
-
-def load_consumer(
-    reference: HandlerReference, path: str, key_file: str | None = None
-) -> LoadedConsumer:
-    """Import a handler's module and return its consumer for a database, or raise NoHandler."""
-    importlib.import_module(reference.module)
-    found = [
-        LoadedConsumer(spec, consumers)
-        for consumers in Consumers.instances()
-        for spec in consumers
-        if _matches(spec, reference)
-    ]
-    if len(found) == 1:
-        # The imported broker could resolve another path, for example after a chdir().
-        found[0].consumers.set_path(path, key_file)
-        return found[0]
-    if found:  # Several brokers share the handler.
-        real_path = os.path.realpath(path)
-        return max(
-            found, key=lambda each: os.path.realpath(each.consumers.get_path()) == real_path
-        )
+def load_consumer(config: WorkerConfig) -> LoadedConsumer:
+    """Load the application and return the worker's consumer, or raise NoHandler."""
+    if (loaded := load_application(config)) is not None:
+        return loaded
+    reference = config.reference
     raise NoHandler(
         f"{reference}: importing the module registers no consumer {reference.name!r} of queue "
         f"{reference.queue!r}, group {reference.group!r}",
         hint='register it when the module is imported, not below `if __name__ == "__main__"`',
     )
-
-
-def _matches(spec: ConsumerSpec, reference: HandlerReference) -> bool:
-    function = spec.function
-    module = getattr(function, "__module__", None)
-    if module == "__mp_main__":  # The name of the main module in a spawned process.
-        module = "__main__"
-    found = (module, getattr(function, "__qualname__", None))
-    where = (spec.queue, spec.group, spec.name, spec.ordinal)
-    return found == reference[:2] and where == reference[2:]
 
 
 class SerialExecutor:

@@ -52,8 +52,9 @@ from embedq.workers.calling.invocation import Invocation
 from embedq.workers.calling.runner import Runner
 from embedq.workers.calling.timeout_monitor import Notifier
 from embedq.workers.child.main_module import MainModule
+from embedq.workers.child.queue_retry import describe_queue_retry
+from embedq.workers.child.worker_config import WorkerConfig
 from embedq.workers.child.worker_context import EXIT_UNGUARDED, UNGUARDED_TEXT, WORKER_NAME_PREFIX
-from embedq.workers.child.worker_process import WorkerConfig, describe_queue_retry
 from embedq.workers.consumer.spec import reference_to
 from embedq.workers.integrations import django_databases, django_urls
 from embedq.workers.pools.worker_handle import State, WorkerHandle

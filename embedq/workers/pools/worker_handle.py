@@ -35,6 +35,7 @@ from embedq.platform.signals import CANCEL, KILL, send_signal
 from embedq.storage.disk.crashlog import parse_fatal_error
 from embedq.workers.calling.cancellation_watch import INTERVAL_S, CancellationWatch
 from embedq.workers.child import worker_process
+from embedq.workers.child.worker_config import WorkerChannels, WorkerConfig
 from embedq.workers.pools.worker_status import (
     CELLS,
     HaltFlag,
@@ -87,7 +88,7 @@ class WorkerHandle:
 
     def __init__(
         self,
-        config: worker_process.WorkerConfig,
+        config: WorkerConfig,
         monotonic: Callable[[], float],
         report_kill: Callable[[WorkerExit], object],
     ) -> None:
@@ -125,7 +126,7 @@ class WorkerHandle:
         own_pipe, pipe = context.Pipe()
         own_crash_pipe, crash_pipe = byte_pipe()
         self._pipe, self._crash_pipe = PipeReader(own_pipe), PipeReader(own_crash_pipe)
-        channels = worker_process.WorkerChannels(pipe, crash_pipe, self.status.cells, halt_flag)
+        channels = WorkerChannels(pipe, crash_pipe, self.status.cells, halt_flag)
         process = context.Process(
             target=worker_process.main, args=(self._config, channels), name=self._config.name
         )

@@ -13,6 +13,7 @@ import pytest
 
 from embedq import Broker
 from embedq.errors import InvalidOption
+from embedq.workers.child.worker_config import WorkerConfig
 from embedq.workers.child.worker_process import NoHandler, load_consumer
 from embedq.workers.consumer.spec import HandlerReference, reference_to
 
@@ -117,7 +118,8 @@ def test_every_field_of_a_reference_must_match() -> None:
     broker = Broker(":memory:")
     broker.queue("found-here").consumer(pool="process", group="a", compete=True)(ship)
     where = HandlerReference(__name__, "ship", "found-here", "a", "ship")
-    spec, consumers = load_consumer(where, ":memory:")
+    config = WorkerConfig(":memory:", where, "worker", b"session", b"parent")
+    spec, consumers = load_consumer(config)
     assert (spec.queue, spec.group) == ("found-here", "a")
     assert list(consumers) == [spec]
     for other in (
@@ -127,4 +129,4 @@ def test_every_field_of_a_reference_must_match() -> None:
         where._replace(qualname="handle"),
     ):
         with pytest.raises(NoHandler, match="registers no consumer"):
-            load_consumer(other, ":memory:")
+            load_consumer(config._replace(reference=other))

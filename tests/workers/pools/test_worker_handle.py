@@ -15,7 +15,7 @@ import pytest
 
 from embedq.platform.processes import resident_bytes
 from embedq.platform.signals import CANCEL
-from embedq.workers.child.worker_process import WorkerConfig
+from embedq.workers.child.worker_config import WorkerConfig
 from embedq.workers.consumer.spec import HandlerReference
 from embedq.workers.pools import worker_handle
 from embedq.workers.pools.worker_handle import ESCALATION_S, EXIT_S, State, WorkerHandle
