@@ -11,7 +11,8 @@ from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, Token
 from embedq.net.config import Options
 from embedq.net.dispatch import Delivery, Subscription
 from embedq.net.limits import NET_LIMITS, NetLimits
-from embedq.net.server import Connection, Session, Site, Transport
+from embedq.net.server import Connection, Site, Transport
+from embedq.net.session import Session
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.telemetry.log_records import install_record_defaults as _install_record_defaults

@@ -1,4 +1,4 @@
-"""The server side of a listener, and the interfaces that a protocol implements.
+"""The server side of a listener, and the interface that a protocol implements.
 
 A `Site` accepts sockets and creates a `Connection` for each. The site's `Transport` supplies a
 `Session` per connection. Everything here runs on the listener thread and must not block.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import re
 import socket
 import ssl
 from collections import Counter
@@ -19,70 +18,24 @@ from itertools import chain
 from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakSet
 
-from embedq.errors import EmbedqError, StoreFailed, StoreFull
+from embedq.errors import EmbedqError
 from embedq.net import sockets
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, LoginRunner
 from embedq.net.config import AllowList, Endpoint, Options
+from embedq.net.fault_warnings import FaultWarnings
 from embedq.net.limits import NetLimits
 from embedq.net.network import Network
 from embedq.net.queues import QueueCreator
+from embedq.net.session import Session
 from embedq.net.shutdown import Shutdown
 from embedq.net.stream import Stream, StreamHandler, WriteCallback
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
 from embedq.platform.sockets import READABLE, new_poller
 from embedq.support.fork import immortalise, on_fork
-from embedq.support.printable import escape_controls
-from embedq.telemetry.log_entries import LogEntry
 
 _log = logging.getLogger("embedq.net")
-
-
-class Session:
-    """Base class for the protocol state of one connection.
-
-    An exception in any method is logged and closes only this connection.
-    """
-
-    #: Whether a frame is incomplete, so that `frame_s` applies. Update it in `received`.
-    pending: bool = False
-    #: The number of complete frames. Each increase restarts the frame timeout.
-    frames: int = 0
-    #: Set this if the client is waiting for a reply to the data just received. The TCP ACK is then
-    #: sent with the reply, which saves a packet.
-    answers: bool = False
-    #: Set this while a received request waits for an operation. A stopping listener waits for the
-    #: request, because it may be a put.
-    is_suspended: bool = False
-
-    def received(self, data: bytes) -> None:
-        """Handle incoming bytes, split at any point. Not called once the connection closes."""
-        raise NotImplementedError
-
-    def ended(self) -> bool | None:
-        """Handle the client's EOF. The client may still be reading.
-
-        Returns:
-            True to keep the connection open. Otherwise `Connection.finish` is called.
-        """
-        return None
-
-    def draining(self) -> None:
-        """Handle listener shutdown, for example by notifying the client.
-
-        It is called once the listener has stopped reading from this connection.
-        `Connection.finish` is called afterwards unless the session has closed the connection.
-        """
-
-    def lost(self, cause: str) -> None:
-        """Handle the end of the connection. Further writes are discarded.
-
-        Held deliveries may be settled here. The rest are released without counting an attempt.
-
-        Args:
-            cause: Why the connection closed, such as "end", "reset" or "drain".
-        """
 
 
 class Transport(Protocol):
@@ -548,13 +501,6 @@ _WARNING_INTERVAL_S: Final = 60.0
 #: established connections.
 _MAX_ACCEPTS_PER_ITERATION: Final = 2
 _MAX_HALF_CLOSED: Final = 64
-_MAX_FAULT_WARNINGS: Final = 32
-_MAX_FAULT_CHARS: Final = 300
-_LOGGED_ELSEWHERE: Final = frozenset(
-    {"defect", EmbedqError.code, StoreFailed.code, StoreFull.code}
-)
-#: The invalid input at the end of a fault's text. It can contain credentials.
-_HEX_DUMP: Final = r" \([0-9a-f]{2}( [0-9a-f]{2})*\)$"
 
 
 class Site:
@@ -618,7 +564,7 @@ class Site:
         self._pause: asyncio.Task[None] | None = None
         self._is_paused = False
         self._expects_puts_until = self._next_warning = self.now()
-        self._warned_faults: set[str] = set()
+        self._fault_warnings = FaultWarnings(network.backend)
 
     @property
     def protocol(self) -> str:
@@ -915,7 +861,8 @@ class Site:
             self.mark_half_closed(connection)
         self.count("closed", cause)
         if cause == "frame_timeout":
-            self._warn_once(connection, cause, "expected the rest of a frame; check its lengths")
+            text = "expected the rest of a frame; check its lengths"
+            self._fault_warnings.warn_once(self.url, connection.peer, cause, text)
         self.bytes_in += connection.stream.bytes_in
         self.bytes_out += connection.stream.bytes_out
 
@@ -925,21 +872,7 @@ class Site:
         self.emit("connection_faulty", connection, reason=code, detail=text)
         if code == "tls":
             text = f"{text}; expected TLS 1.2 or newer, and certificates that each side trusts"
-        self._warn_once(connection, code, text)
-
-    def _warn_once(self, connection: Connection, code: str, text: str) -> None:
-        warned, events = self._warned_faults, self.network.backend.events
-        if code in warned or code in _LOGGED_ELSEWHERE or len(warned) >= _MAX_FAULT_WARNINGS:
-            return
-        warned.add(code)
-        fault = re.sub(_HEX_DUMP, "", f"{code}: {text}" if text else str(code))
-        if events.hide is not None:
-            fault = events.hide(fault)
-        message = (
-            f"listener {self.url} disconnected {connection.peer}: {fault[:_MAX_FAULT_CHARS]}. "
-            "Further faults of this kind are counted in the listener's stats, without a warning"
-        )
-        events.log(LogEntry(_log.name, logging.WARNING, escape_controls(message)))
+        self._fault_warnings.warn_once(self.url, connection.peer, code, text)
 
     def disconnect(self, connection: Connection, cause: str) -> None:
         """Abort a connection that timed out or reads too slowly, and emit `connection_cut`."""
