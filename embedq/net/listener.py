@@ -137,7 +137,7 @@ class Listener:
 
         Raises InvalidOption and keeps the current certificates if the new ones are unusable.
         """
-        self._site.context = self._site.read_certificates()
+        self._site.load_certificates()
 
     def check_timeouts(self) -> None:
         """Run due timers and enforce timeouts now, for example after advancing a test clock."""

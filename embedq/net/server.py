@@ -1,25 +1,23 @@
 """The server side of a listener, and the interface that a protocol implements.
 
-A `Site` accepts sockets and creates a `Connection` for each. The site's `Transport` supplies a
-`Session` per connection. Everything here runs on the listener thread and must not block.
+A `Site` creates a `Connection` for each socket that its `Acceptor` accepts. The site's `Transport`
+supplies a `Session` per connection. Everything here runs on the listener thread and must not
+block.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
-import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Callable
 from itertools import chain
 from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakSet
 
 from embedq.errors import EmbedqError
-from embedq.net import sockets
+from embedq.net.acceptor import MAX_ACCEPTS_PER_ITERATION, Acceptor
 from embedq.net.access import Access
 from embedq.net.auth import ANYBODY, Authenticator, Credentials, Identity, LoginRunner
 from embedq.net.config import AllowList, Endpoint, Options
@@ -32,7 +30,6 @@ from embedq.net.shutdown import Shutdown
 from embedq.net.stream import Stream, StreamHandler, WriteCallback
 from embedq.net.timers import Timer
 from embedq.net.tls import TLS
-from embedq.platform.sockets import READABLE, new_poller
 from embedq.support.fork import immortalise, on_fork
 
 _log = logging.getLogger("embedq.net")
@@ -493,13 +490,8 @@ class Connection(StreamHandler):
 
 S = TypeVar("S")
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.5
-_PAUSE_S: Final = 0.1
 #: After a pause, the puts of the clients that have waited are expected for this long.
 _BACKLOG_S: Final = 5.0
-_WARNING_INTERVAL_S: Final = 60.0
-#: Setting up a connection is slow enough that accepting a whole burst at once would delay
-#: established connections.
-_MAX_ACCEPTS_PER_ITERATION: Final = 2
 _MAX_HALF_CLOSED: Final = 64
 
 
@@ -550,26 +542,30 @@ class Site:
         self.per_host: Counter[str] = Counter()
         self.bytes_in = self.bytes_out = 0
         self.is_draining = self._is_drained = False
-        self.address: tuple[str, int] | str = ""
-        self.url = place.transport
+        self._acceptor = Acceptor(network, place, lambda: Connection(self).stream)
         self._session_factory: Callable[[Connection], Session] | None = None
         self._setup_steps: list[Callable[[Callable[[object], None]], object]] = []
-        self._servers: list[asyncio.Server] = []
-        self._bound: list[socket.socket] = []
-        self._socket_file_id: tuple[int, int] | None = None
         self._timeout_timer: Timer | None = None
         self._grace_ended = asyncio.Event()
         #: Closed connections whose puts are still retried. Only those puts refer to them.
         self._retrying: WeakSet[Access] = WeakSet()
-        self._pause: asyncio.Task[None] | None = None
-        self._is_paused = False
-        self._expects_puts_until = self._next_warning = self.now()
+        self._expects_puts_until = self.now()
         self._fault_warnings = FaultWarnings(network.backend)
 
     @property
     def protocol(self) -> str:
         """The protocol name."""
         return self.transport.name
+
+    @property
+    def address(self) -> tuple[str, int] | str:
+        """Host and port, or the path of the Unix socket."""
+        return self._acceptor.address
+
+    @property
+    def url(self) -> str:
+        """The listener URL, with the actual port if port 0 was requested."""
+        return self._acceptor.url
 
     @property
     def has_login(self) -> bool:
@@ -585,14 +581,6 @@ class Site:
     def is_congested(self) -> bool:
         """Whether many half-closed connections are waiting for their operations."""
         return len(self.connections) - self.per_host.total() > _MAX_HALF_CLOSED
-
-    @property
-    def has_waiting_clients(self) -> bool:
-        """Whether clients have connected, but have not been accepted yet."""
-        poller = new_poller()
-        for sock in self._bound:
-            poller.register(sock.fileno(), READABLE)
-        return bool(self._bound and poller.poll(0))
 
     def share(self, make: Callable[[], S]) -> S:
         """Return state shared by the broker's listeners of this protocol, calling `make` once."""
@@ -658,104 +646,42 @@ class Site:
         """Open the transport and start accepting. Raises InvalidOption or OSError."""
         self._session_factory = self.transport.open(self)
         self.options.check_all_known()
-        loop = asyncio.get_running_loop()
-        endpoint = self.endpoint
-        port = self.transport.default_port if endpoint.port is None else endpoint.port
-        self.context = await loop.run_in_executor(None, self.read_certificates)
+        await asyncio.get_running_loop().run_in_executor(None, self.load_certificates)
         results: asyncio.Queue[object] = asyncio.Queue()
         for start in self._setup_steps:
             start(results.put_nowait)
             if isinstance(result := await results.get(), EmbedqError):
                 raise result
-        bind = partial(sockets.bind, endpoint, port, resets=self.end_confirms)
-        bound = await loop.run_in_executor(None, bind)
-        if len(bound) > self.network.free_sockets:
-            for sock in bound:
-                sock.close()
-            raise OSError(errno.EMFILE, "the listeners have reached this system's socket limit")
-        if endpoint.path is None:
-            name = bound[0].getsockname()
-            self.address = (name[0], name[1])
-        else:
-            self.address = endpoint.path
-            if sockets.provider is None:  # otherwise the provider removes the file
-                self._socket_file_id = sockets.file_id(endpoint.path)
-        self.url = endpoint.url(self.address)
-        self._bound = bound
-        self.network.free_sockets -= len(bound)
+        await self._acceptor.bind(self.transport.default_port, resets=self.end_confirms)
         on_fork(self)
-        for sock in bound:
-            self.network.accept_errors.register(sock, self.url)
-        await self._accept()
+        await self._acceptor.start()
         self.check_timeouts()
 
-    async def _accept(self) -> None:
-        serve = partial(asyncio.get_running_loop().create_server, lambda: Connection(self).stream)
-        self._servers = []
-        for sock in self._bound:
-            self._servers.append(await serve(sock=sock, backlog=_MAX_ACCEPTS_PER_ITERATION))
-            sock.listen(sockets.BACKLOG)  # asyncio uses `backlog` for both purposes
-
-    def read_certificates(self) -> ssl.SSLContext | None:
-        """Return a new TLS context, or None without TLS. Raises InvalidOption."""
-        return None if self.tls is None else self.tls.context()
-
-    def _ignore_new_connections(self) -> None:
-        for sock in self._bound:
-            asyncio.get_running_loop().remove_reader(sock.fileno())
-
-    async def stop_accepting(self) -> None:
-        """Stop the event loop from accepting, and remove the file of a Unix socket."""
-        if self._pause is not None:
-            self._pause.cancel()
-        self._ignore_new_connections()
-        # Let sockets accepted in this iteration become connections first. asyncio leaks a socket
-        # whose server closes in between.
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-        if self._servers and self.endpoint.path is not None and self._socket_file_id is not None:
-            sockets.remove(self.endpoint.path, self._socket_file_id)
-
-    def accept_backlog(self) -> Iterator[socket.socket]:
-        """Yield the clients that are waiting. Raises OSError if no descriptor is free."""
-        if sockets.provider is None:  # otherwise the next process accepts them
-            for sock in self._bound:
-                yield from sockets.accept_waiting(sock)
-
-    async def serve(self, client: socket.socket) -> None:
-        """Create the connection for a socket from `accept_backlog`."""
-        connect = asyncio.get_running_loop().connect_accepted_socket
-        try:
-            await connect(lambda: Connection(self).stream, client)
-        except OSError:  # the client has reset the connection
-            client.close()
-
-    def close_sockets(self) -> bool:
-        """Close the listening sockets, and return whether that has reset waiting clients."""
-        has_refused = sockets.provider is None and self.has_waiting_clients
-        for sock in self._bound:
-            self.network.accept_errors.unregister(sock)
-        for server in self._servers:
-            server.close()
-        for sock in self._bound:  # a pause can end before all of them have a server again
-            sock.close()
-        self.network.free_sockets += len(self._bound)
-        self._servers = []
-        self._bound = []
-        return has_refused
+    def load_certificates(self) -> None:
+        """Create the TLS context for new connections, if TLS is used. Raises InvalidOption."""
+        if self.tls is not None:
+            self.context = self.tls.context()
 
     def forked_in_child(self) -> None:
         """Close inherited sockets, so that clients notice when the parent exits."""
         immortalise(self)  # finalizers would close reused descriptor numbers
-        for sock in self._bound:
-            sock.close()
+        self._acceptor.close_after_fork()
         for connection in list(self.connections):
             connection.stream.close_after_fork()
 
     async def drain(self, grace_s: float) -> int:
         """Close all connections within `grace_s` seconds. Return how many had to be aborted."""
         self.is_draining = True
-        aborted = await Shutdown(self, grace_s, self._grace_ended, self._retrying).run()
+        self.broker.stop_deliveries()
+        shutdown = Shutdown(
+            self.network,
+            self._acceptor,
+            self.connections.keys(),
+            self._retrying,
+            grace_s=grace_s,
+            grace_ended=self._grace_ended,
+        )
+        aborted = await shutdown.run()
         self._is_drained = True
         if self._timeout_timer is not None:
             self._timeout_timer.cancel()
@@ -816,25 +742,8 @@ class Site:
         """
         if not self._has_waiting_puts():
             return False
-        self._ignore_new_connections()
-        self._is_paused = True
-        if self._pause is None or self._pause.done():
-            self._pause = asyncio.ensure_future(self._resume_accepting())
-        return self._excess < 8 * _MAX_ACCEPTS_PER_ITERATION
-
-    async def _resume_accepting(self) -> None:
-        while self._is_paused:
-            await asyncio.sleep(_PAUSE_S)
-            if self._excess < 0 or not self._has_waiting_puts():
-                self._is_paused = False
-                await self._accept()  # which can pause the listener again
-            elif self.now() >= self._next_warning:
-                self._next_warning = self.now() + _WARNING_INTERVAL_S
-                _log.warning(
-                    "listener %s accepts no connections until its waiting messages are stored, so "
-                    "new clients wait and can time out; raise the limit `connections`",
-                    self.url,
-                )
+        self._acceptor.pause_while(lambda: self._excess >= 0 and self._has_waiting_puts())
+        return self._excess < 8 * MAX_ACCEPTS_PER_ITERATION
 
     def make_session(self, connection: Connection) -> Session:
         """Create the session for a new connection."""

@@ -11,14 +11,15 @@ import logging
 import math
 import socket
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
+from embedq.net.acceptor import Acceptor
 from embedq.net.access import Access
-
-if TYPE_CHECKING:
-    from embedq.net.server import Connection, Site
+from embedq.net.auth import Identity
+from embedq.net.network import Network
+from embedq.net.stream import Stream
 
 _log = logging.getLogger("embedq.net")
 #: How long a connection may store no put. It exceeds the 0.2 s of a TCP retransmission on Linux.
@@ -30,6 +31,41 @@ _COMMIT_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.005
 #: The key with which the shutdown pauses reading.
 _PAUSE: Final = "shutdown"
+
+
+class DrainableConnection(Protocol):
+    """The part of a `Connection` that a shutdown uses."""
+
+    stream: Stream
+    broker: Access
+    identity: Identity | None
+    #: The number of complete frames.
+    frames: int
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether input is no longer passed to the session."""
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether a received request waits for an operation."""
+
+    @property
+    def has_partial_frame(self) -> bool:
+        """Whether a frame or the TLS handshake is incomplete."""
+
+    @property
+    def partial_frame_bytes(self) -> int:
+        """A lower bound on the received bytes of an incomplete frame."""
+
+    def reset_if_killed(self, *, on: bool) -> None:
+        """Make the kernel reset the connection instead of closing it gracefully."""
+
+    def drain(self) -> None:
+        """Start closing because the listener is stopping."""
+
+    def abort(self, cause: str) -> None:
+        """Close immediately and discard unsent data."""
 
 
 class _Progress:
@@ -47,12 +83,16 @@ class _Progress:
 
 
 class _Client:
-    """Decides when to stop reading from one connection, and closes it."""
+    """Decides when to stop reading from one connection, and closes it.
 
-    def __init__(self, connection: Connection, now: float) -> None:
+    `now` is the time of the event loop. `broker_now` is the same moment on the broker's clock,
+    which the stream uses.
+    """
+
+    def __init__(self, connection: DrainableConnection, now: float, broker_now: float) -> None:
         self.connection = connection
         stream = self._stream = connection.stream
-        idle_s = 0.0 if stream.has_unread else connection.site.now() - stream.last_read_at
+        idle_s = 0.0 if stream.has_unread else broker_now - stream.last_read_at
         self._input = _Progress(stream.bytes_in, now - idle_s)
         self._activity = _Progress(self._activity_state(), now - idle_s)
         self._output = _Progress()
@@ -190,34 +230,38 @@ class _Client:
 class Shutdown:
     """Closes the sockets of a listener within `grace_s` seconds, or until `grace_ended` is set.
 
-    `closed_producers` are the closed connections whose puts are still retried.
+    `connections` is a live view of the open connections. `closed_producers` are the closed
+    connections whose puts are still retried.
     """
 
     def __init__(
         self,
-        site: Site,
+        network: Network,
+        acceptor: Acceptor,
+        connections: Collection[DrainableConnection],
+        closed_producers: Iterable[Access],
+        *,
         grace_s: float | None,
         grace_ended: asyncio.Event,
-        closed_producers: Iterable[Access],
     ) -> None:
-        self._site = site
+        self._network = network
+        self._acceptor = acceptor
+        self._connections = connections
         self._now = asyncio.get_running_loop().time
         self._deadline = self._now() + (math.inf if grace_s is None else grace_s)
         self._grace_ended = grace_ended
         self._closed_producers = closed_producers
         self._closed_progress: dict[Access, _Progress] = defaultdict(_Progress)
-        self._clients: dict[Connection, _Client] = {}
+        self._clients: dict[DrainableConnection, _Client] = {}
 
     async def run(self) -> int:
         """Return the number of connections that were aborted or reset while they published."""
-        site = self._site
-        site.broker.stop_deliveries()
         for client in self._open_clients():
             client.connection.broker.stop_deliveries()
         has_refused = await self._accept_waiting_clients()
         while self._is_in_grace_period():
             self._check_clients()
-            if not (site.connections or self._stores_for_closed_producers()):
+            if not (self._connections or self._stores_for_closed_producers()):
                 break
             await asyncio.sleep(_POLL_S)
         await self._close_remaining()
@@ -229,38 +273,39 @@ class Shutdown:
 
     def _open_clients(self) -> list[_Client]:
         """Return the open connections, and start to track the new ones."""
-        for connection in self._site.connections:
+        for connection in self._connections:
             if connection not in self._clients:
-                self._clients[connection] = _Client(connection, self._now())
-        return [self._clients[each] for each in self._site.connections]
+                self._clients[connection] = _Client(
+                    connection, self._now(), self._network.monotonic()
+                )
+        return [self._clients[each] for each in self._connections]
 
     def _check_clients(self) -> None:
         for client in self._open_clients():
             client.check(self._now())
-            if self._site.network.discards_puts:
+            if self._network.discards_puts:
                 client.drain()
 
     async def _accept_waiting_clients(self) -> bool:
         """Accept the backlog and close the listening sockets. Return whether clients remained."""
-        site = self._site
-        await site.stop_accepting()
+        await self._acceptor.stop()
         accepted: list[socket.socket] = []
-        while self._is_in_grace_period() and not site.network.discards_puts:
-            if self._accept(accepted) or not (accepted or site.connections):
+        while self._is_in_grace_period() and not self._network.discards_puts:
+            if self._accept(accepted) or not (accepted or self._connections):
                 break
-            await asyncio.gather(*map(site.serve, accepted))
+            await asyncio.gather(*map(self._acceptor.serve, accepted))
             accepted.clear()
             self._check_clients()  # closing connections makes room for the other clients
             await asyncio.sleep(_POLL_S)
-        has_refused = site.close_sockets()
-        await asyncio.gather(*map(site.serve, accepted))
+        has_refused = self._acceptor.close()
+        await asyncio.gather(*map(self._acceptor.serve, accepted))
         return has_refused
 
     def _accept(self, accepted: list[socket.socket]) -> bool:
         """Append the waiting clients. Return False if there are too many open sockets for all."""
-        room = max(0, self._site.network.free_sockets)
+        room = max(0, self._network.free_sockets)
         try:
-            for client in islice(self._site.accept_backlog(), room):
+            for client in islice(self._acceptor.accept_backlog(), room):
                 accepted.append(client)  # noqa: PERF402  # an error must not lose the others
         except OSError:
             return False
@@ -278,12 +323,12 @@ class Shutdown:
 
     async def _close_remaining(self) -> None:
         """Answer the puts that are being committed, and then abort the open connections."""
-        site, deadline = self._site, self._now() + _COMMIT_TIMEOUT_S
+        deadline = self._now() + _COMMIT_TIMEOUT_S
         for client in self._open_clients():
             client.interrupt(self._now())
         while self._has_commits() and self._now() < deadline:  # noqa: ASYNC110  # many sources
             await asyncio.sleep(_POLL_S)
-        if site.connections:
+        if self._connections:
             await asyncio.sleep(_POLL_S)  # lets the drained connections close
         while remaining := self._open_clients():
             for client in remaining:
@@ -291,21 +336,21 @@ class Shutdown:
             await asyncio.sleep(0)
 
     def _has_commits(self) -> bool:
-        producers = [*self._closed_producers, *(each.broker for each in self._site.connections)]
-        is_blocked = self._site.network.puts.is_blocked
+        producers = [*self._closed_producers, *(each.broker for each in self._connections)]
+        is_blocked = self._network.puts.is_blocked
         return any(
             each.is_storing and not is_blocked(each) for each in producers if each.pending_puts
         )
 
     def _log_losses(self, *, has_refused: bool) -> None:
-        site, clients = self._site, self._clients.values()
+        clients = self._clients.values()
         streams = [each.connection.stream for each in clients if each.has_lost_input]
-        if (streams or has_refused) and not site.network.discards_puts:
+        if (streams or has_refused) and not self._network.discards_puts:
             _log.warning(
                 "listener %s stopped before it had read all input, so messages may be lost. It "
                 "reset %d connection(s) with at least %d unread byte(s)%s; stop publishers "
                 "before the listener, keep room in their queues, or raise the grace period",
-                site.url,
+                self._acceptor.url,
                 len(streams),
                 sum(each.discarded_bytes for each in streams),
                 ", and those that it had not accepted" if has_refused else "",
@@ -315,6 +360,6 @@ class Shutdown:
             _log.warning(
                 "listener %s stopped before it had stored %d received message(s), which may be "
                 "lost. Check whether they must be sent again",
-                site.url,
+                self._acceptor.url,
                 unstored,
             )

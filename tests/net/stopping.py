@@ -28,7 +28,7 @@ def begin_stop(listener, send=lambda: None, grace=HOUR):
     site = listener.inner._site
     send_at_stop(listener, send)
     listener.inner.begin_drain(grace)
-    wait_until(lambda: not site._bound)
+    wait_until(lambda: not site._acceptor._bound)
 
 
 def stop(listener, send=lambda: None, grace=HOUR):

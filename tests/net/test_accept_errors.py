@@ -111,7 +111,7 @@ def fail(listener: Listener, **context: object) -> None:
 
 
 def fail_accept(listener: Listener, error_number: int = errno.EMFILE) -> None:
-    sock = listener._site._bound[0]
+    sock = listener._site._acceptor._bound[0]
     fail(listener, exception=OSError(error_number, os.strerror(error_number)), socket=sock)
 
 

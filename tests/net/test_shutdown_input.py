@@ -428,15 +428,15 @@ def test_input_of_a_drained_connection_is_reset_and_logged(
 
 def test_client_that_connects_as_the_socket_closes_is_logged(broker, dialect, warnings):
     listener = broker.listen(dialect.url)
-    site = listener.inner._site
-    close_sockets = site.close_sockets
+    acceptor = listener.inner._site._acceptor
+    close_sockets = acceptor.close
 
     def publish_and_close():
         send_and_close(dial(listener), encode(dialect, [b"x"]))
-        wait_until(lambda: site.has_waiting_clients)
+        wait_until(lambda: acceptor.has_waiting_clients)
         return close_sockets()
 
-    site.close_sockets = publish_and_close
+    acceptor.close = publish_and_close
     stop(listener)
     assert warnings() == [UNREAD]
 
