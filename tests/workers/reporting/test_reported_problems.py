@@ -25,7 +25,7 @@ ONCE = RetryPolicy(max_attempts=1)
 def _short_intervals(monkeypatch):
     monkeypatch.setattr("embedq.app.running.process_reporter.REPORT_INTERVAL_S", 0.02)
     monkeypatch.setattr("embedq.workers.pools.process_pool._RESTART_BACKOFF_S", (0.1, 0.2))
-    for module in ("thread_pool", "task_pool"):
+    for module in ("pools.thread_pool", "pools.task_pool"):
         monkeypatch.setattr(f"embedq.workers.{module}.CANCEL_GRACE_S", 0.02)
 
 
