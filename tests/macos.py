@@ -32,9 +32,6 @@ SO_PEERCRED = (socket.SOL_SOCKET, 17)  # in an xdist worker, the emulation has r
 
 #: The files under tests/ that run by default, in about 45 s on two cores.
 SELECTION = (
-    "app/test_events.py",
-    "app/test_failover.py",
-    "app/test_roles.py",
     "architecture/test_macos_emulation.py",
     "ipc/client/test_connection.py",
     "ipc/host/test_client_exit.py",
@@ -46,6 +43,8 @@ SELECTION = (
     "net/test_endpoints.py",
     "net/test_fairness.py",
     "net/test_recovery.py",
+    "node/test_failover.py",
+    "node/test_roles.py",
     "reliability/test_fork_engine.py",
     "storage/test_backup.py",
     "storage/test_data_directory.py",
@@ -54,8 +53,9 @@ SELECTION = (
     "storage/test_space.py",
     "storage/test_sqlite_crash_reports.py",
     "storage/test_wal_readers.py",
+    "telemetry/test_emitted_events.py",
     "transports/mmqp/test_closing.py",
-    "workers/test_process_environment.py",
+    "workers/pools/test_process_environment.py",
 )
 
 

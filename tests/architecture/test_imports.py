@@ -36,18 +36,18 @@ NEVER_CALLED = {"__import__", "eval", "exec"}
 # Modules without I/O or global state.
 PURE = {
     "decisions",
+    "envelope/headers",
+    "envelope/lifecycle",
     "errors",
-    "headers",
-    "lifecycle",
     "limits",
     "message",
     "names",
     "payload",
     "policy",
-    "printable",
+    "support/printable",
 }
 IMPURE = {"asyncio", "logging", "os", "socket", "ssl", "subprocess", "threading", "time"}
-DOMAIN = PURE | {"catalogue", "clock", "events", "ids"}
+DOMAIN = PURE | {"clock", "envelope/ids", "telemetry/catalogue", "telemetry/events"}
 
 
 def imports(tree: ast.AST) -> Iterator[str]:
@@ -60,9 +60,9 @@ def imports(tree: ast.AST) -> Iterator[str]:
 
 def misplaced_imports(path: str, source: str) -> list[str]:
     """List the imports that a product module at this path may not have."""
-    parts = Path(path).parts
-    in_domain = parts[0] == "embedq" and len(parts) == 2 and parts[1][:-3] in DOMAIN
-    is_pure = in_domain and parts[1][:-3] in PURE
+    module = path.removeprefix("embedq/").removesuffix(".py")
+    in_domain = module in DOMAIN
+    is_pure = module in PURE
     found = []
     for name in imports(ast.parse(source, path)):
         top = name.partition(".")[0]
@@ -138,6 +138,10 @@ def test_tests_have_no_fixed_sleeps() -> None:
 def test_a_planted_import_is_found(path: str, source: str) -> None:
     assert len(misplaced_imports(path, source)) == 1
     assert misplaced_imports("embedq/storage/store.py", "import sqlite3, embedq.errors") == []
+
+
+def test_the_listed_modules_exist() -> None:
+    assert {f"embedq/{module}.py" for module in DOMAIN} <= set(FILES)
 
 
 def test_planted_call_and_sleep_are_detected() -> None:
