@@ -283,11 +283,11 @@ def test_released_messages_are_missing_only_for_their_reader(engine: Engine) -> 
 
 
 def test_scan_response_size_is_bounded(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("embedq.broker.admin.PART_ROWS", 2)
+    monkeypatch.setattr("embedq.broker.admin.scans.PART_ROWS", 2)
     put(engine, 5)
     assert engine.admin.feed_part(scan_request(engine, rows=1 << 40), []).rows == 2
-    monkeypatch.setattr("embedq.broker.admin.PART_ROWS", 100)
-    monkeypatch.setattr("embedq.broker.admin.PART_BYTES", 2_000)
+    monkeypatch.setattr("embedq.broker.admin.scans.PART_ROWS", 100)
+    monkeypatch.setattr("embedq.broker.admin.scans.PART_BYTES", 2_000)
     engine.put_many(engine.existing_queue("orders"), [b"x" * 900] * 9)
     part = engine.admin.feed_part(scan_request(engine, after=5, rows=100), [])
     assert 0 < part.rows < 9

@@ -1,0 +1,23 @@
+"""RPC methods for the web dashboard."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from embedq.broker.admin.base import AdminBase
+from embedq.broker.core import StoreOnlyTask
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.storage.ops import sign_outs
+else:
+    sign_outs = lazy_module("embedq.storage.ops.sign_outs", globals())
+
+
+class DashboardAdmin(AdminBase):
+    """Stores the state that the processes of a dashboard share."""
+
+    def sign_out_add(self, session: str, issued: int, expired_before: int) -> None:
+        """Record that a session of the dashboard was signed out. See `AddSignOut`."""
+        op = sign_outs.AddSignOut(session, issued, expired_before)
+        self._engine.writer.run(StoreOnlyTask(op))

@@ -1,0 +1,100 @@
+"""RPC methods for the messages of a queue."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from embedq.broker.admin.base import AdminBase, non_idempotent, recorded
+from embedq.broker.core import Progress, StoreOnlyTask
+from embedq.broker.dispositions import BY_ID, parse_disposition
+from embedq.broker.maintenance.expiry import set_expiry
+from embedq.broker.maintenance.purge import cancel_messages, purge_group, purge_queue
+from embedq.broker.settlement.settle import settle_by_seq
+from embedq.envelope.ids import SEQ_MAX
+from embedq.storage.ops.messages import ExtendDedupKeys, KeepLatestFileKeys
+from embedq.storage.rows import Stored
+from embedq.support.lazy_modules import lazy_module
+
+if TYPE_CHECKING:
+    from embedq.broker.claims import successors
+    from embedq.broker.monitoring import delivery_status as statuses
+else:
+    statuses = lazy_module("embedq.broker.monitoring.delivery_status", globals())
+    successors = lazy_module("embedq.broker.claims.successors", globals())
+
+
+class MessageAdmin(AdminBase):
+    """Reads, settles and deletes messages, and maintains their deduplication keys."""
+
+    @recorded
+    def purge(
+        self,
+        queue: str,
+        group: str | None = None,
+        progress: Progress | None = None,
+        upto: int = SEQ_MAX,
+    ) -> int:
+        """Delete a queue's messages, or acknowledge them for one group; return their number.
+
+        Messages with seqs above `upto` are kept.
+        """
+        if group is None:
+            return purge_queue(self._engine, self._queue(queue), progress, upto)
+        return purge_group(self._engine, self._group(queue, group), progress, upto)
+
+    @non_idempotent
+    def cancel(self, queue: str, seqs: list[int]) -> list[int]:
+        """Delete messages that are not leased and return the deleted seqs."""
+        return cancel_messages(self._engine, self._queue(queue), seqs)
+
+    def peek(self, queue: str, limit: int, after: int) -> list[Stored]:
+        """Return messages with seqs above `after`, in order, without leasing them."""
+        self._engine.prefetched.settle_finished(self._queue(queue))
+        return self._queue(queue).read(self._engine.store, after, limit)
+
+    def delivery_status(self, queue: str, seqs: list[int]) -> list[statuses.DeliveryStatus]:
+        """Return the attempts and last error of messages, for each group that received them."""
+        groups = {group.id: group.name for group in list(self._queue(queue).groups)}
+        with self._engine.prefetched.recalled(self._queue(queue), seqs):
+            rows = self._engine.reader.deliveries(seqs)
+        return list(statuses.summarize_deliveries(rows, groups))
+
+    @non_idempotent
+    def settle_by_id(
+        self, queue: str, group: str, seq: int, how: str, reason: str = "", by: str = BY_ID
+    ) -> None:
+        """Settle a message without its lease. See `Engine.settle_by_id`.
+
+        `how` is "ack", "nack", "reject" or "release". A rejection records `reason` and `by`.
+        """
+        settle_by_seq(
+            self._engine, self._group(queue, group), seq, parse_disposition(how, reason, by)
+        )
+
+    def claim_successors(
+        self, queue: str, group: str, heads: list[successors.KeyHead], limit: int
+    ) -> list[tuple[int, Stored]]:
+        """Claim messages that follow leased ones in their ordering key. See `successors`."""
+        return successors.claim_successors(self._engine, self._group(queue, group), heads, limit)
+
+    def settle_successors(
+        self, queue: str, group: str, acked: dict[int, int], released: dict[int, int]
+    ) -> list[int]:
+        """Settle claimed successors, given as {seq: token}. Return the stale acks."""
+        return successors.settle_successors(
+            self._engine, self._group(queue, group), acked, released
+        )
+
+    @recorded
+    def set_expiry(self, queue: str, seq: int, expires_at_ms: int | None) -> bool:
+        """Set a message's expiry time, or clear it with None. Returns whether it exists."""
+        return set_expiry(self._engine, self._queue(queue), seq, expires_at_ms)
+
+    def extend_dedup_keys(self, queue: str, keys: list[tuple[str, int]]) -> list[int]:
+        """Keep each key until at least its time. Return the indexes of the changed keys."""
+        self._engine.writer.run(StoreOnlyTask(op := ExtendDedupKeys(self._queue(queue).id, keys)))
+        return list(op.extended)
+
+    def keep_latest_file_keys(self, queue: str, keys: list[tuple[str, str]]) -> None:
+        """Forget the earlier contents of watched files. See `KeepLatestFileKeys`."""
+        self._engine.writer.run(StoreOnlyTask(KeepLatestFileKeys(self._queue(queue).id, keys)))
