@@ -7,7 +7,7 @@ ends, because the record has its outcome. See docs/internals/spark.md.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, cast
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -23,9 +23,6 @@ from embedq.names import STREAM_QUEUE_PREFIX, is_stream_queue
 from embedq.storage.ops.streams import SaveStream
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.storage.read.streams import StreamRecord, get_record, records
-
-if TYPE_CHECKING:
-    from embedq.broker.engine import Engine
 
 StreamAction = Literal["pause", "resume", "restart", "remove"]
 
@@ -51,7 +48,7 @@ def request_run(engine: Core, name: str) -> StreamRecord:
         # A stream frees disk space, so it must also start while producers are refused.
         token = HANDLER_OF.set((queue.name, JOB_GROUP))
         try:
-            cast("Engine", engine).put(queue, b"")
+            engine.put(queue, b"")
         finally:
             HANDLER_OF.reset(token)
     return record
