@@ -114,7 +114,7 @@ class Released:
 
 @dataclass(frozen=True, slots=True)
 class Suspended(Released):
-    """A run of a job has ended its own lease, as with `Admin.job_suspend`."""
+    """A run of a job has ended its own lease, as with `Admin.job_open_waits`."""
 
     outcome: Literal["suspended", "continued", "cancelled"] = "suspended"
 

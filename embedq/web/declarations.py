@@ -65,7 +65,7 @@ class Declarations:
             if backend.admin.schedule_get(name) is None:
                 now = backend.now_ms()
                 first = schedule.timetable.next(now)
-                # Unlike `schedule_declare`, this does not restore a schedule that was removed.
-                backend.admin.schedule_redeclare(
-                    name, schedule.definition, now, first, schedule.timetable.bounds
+                bounds = schedule.timetable.bounds
+                backend.admin.schedule_declare(
+                    name, schedule.definition, now, first, bounds, restore=False
                 )

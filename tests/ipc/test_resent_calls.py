@@ -7,6 +7,7 @@ import pytest
 from embedq.broker.claims.successors import KeyHead
 from embedq.broker.dispositions import Nack
 from embedq.broker.jobs import run_now
+from embedq.broker.jobs.bounds import UNBOUNDED
 from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.broker.limits.options import DeliveryLimit
 from embedq.broker.maintenance import purge
@@ -240,7 +241,6 @@ DECLARATIONS = {
     "outbox_report": lambda _: [OutboxStatus("app", 1)],
     "quota_declare": lambda _: ["vendor", {"rate": "5/s"}],
     "schedule_declare": lambda _: ["s", definition(), 1, None],
-    "schedule_redeclare": lambda _: ["s", definition(), 1, None],
     "schedule_renew": lambda r: [declared(r), definition(), 1],
 }
 #: A key, a position or a final state shows that the call has run.
@@ -287,7 +287,6 @@ FENCED = {
     "job_save_step_errors": lambda r: [*r.running_job(), [StepError("step", 0, "caught", b"e")]],
     "job_save_step_failures": lambda r: [*r.running_job(), 1, [STEP_FAILURE]],
     "job_start_step": lambda r: [*r.running_job(), "step"],
-    "job_suspend": lambda r: [*r.running_job(), GATHER, CHILD],
     "job_report_wait": awaited_successor,
     "settle_successors": claimed_successor,
     "stream_claim": lambda r: [*r.running_job(), "checkpoint"],
@@ -359,17 +358,33 @@ def test_postgres_records_the_result_in_the_same_commit(postgres_url, method):
         check_recorded(Resender(hosts), method, *RECORDED[method])
 
 
-@pytest.mark.parametrize("method", REPEATABLE)
-def test_second_execution_changes_nothing(resender, method):
-    call = frame(resender, method, REPEATABLE[method](resender))
+def check_repeated(resender, method, arguments):
+    """Check that a second execution changes nothing, and return its result."""
+    call = frame(resender, method, arguments)
     assert not isinstance(resender.send(call), str)
     resender.put()
     resender.change_host()
     before = resender.contents()
     second = resender.send(call)
     assert resender.contents() == before
-    ends_lease = method in {"job_continue", "job_finish_cleanup", "job_suspend"}
+    return second
+
+
+@pytest.mark.parametrize("method", REPEATABLE)
+def test_second_execution_changes_nothing(resender, method):
+    second = check_repeated(resender, method, REPEATABLE[method](resender))
+    ends_lease = method in {"job_continue", "job_finish_cleanup"}
     assert second == "stale_lease" if ends_lease else not isinstance(second, str)
+
+
+def test_second_suspension_changes_nothing(resender):
+    arguments = [*resender.running_job(), [Opening(GATHER, CHILD)], [], True]
+    assert check_repeated(resender, "job_open_waits", arguments) == "stale_lease"
+
+
+def test_second_declaration_without_restore_changes_nothing(resender):
+    arguments = ["s", definition(), 1, None, UNBOUNDED, False]
+    assert not isinstance(check_repeated(resender, "schedule_declare", arguments), str)
 
 
 def fail_commit(resender, monkeypatch, number):

@@ -52,17 +52,6 @@ class ScheduleAdmin(AdminBase):
         definition = with_bounds(definition, bounds)
         return self._declarations.declare(name, definition, now, next_tick, restore=restore)
 
-    def schedule_redeclare(
-        self,
-        name: str,
-        definition: ScheduleDefinition,
-        now: int,
-        next_tick: int | None,
-        bounds: Bounds = UNBOUNDED,
-    ) -> int:
-        """Call `schedule_declare` without `restore`."""
-        return self.schedule_declare(name, definition, now, next_tick, bounds, restore=False)
-
     def schedule_renew(
         self,
         name: str,

@@ -38,18 +38,6 @@ class WorkflowAdmin(AdminBase):
         """Return a stored wait, or None. A wait that needs no suspension is stored as done."""
         return suspension.enter_wait(self._engine, queue, seq, token, request)
 
-    def job_suspend(
-        self,
-        queue: str,
-        seq: int,
-        token: int,
-        request: suspension.WaitRequest,
-        children: suspension.Children,
-    ) -> None:
-        """Call `job_open_waits` to suspend a job for one wait."""
-        waits = [suspension.Opening(request, children)]
-        self.job_open_waits(queue, seq, token, waits, [], suspends=True)
-
     def job_open_waits(
         self,
         queue: str,

@@ -8,7 +8,7 @@ import pytest
 
 from embedq.broker.dead_letters import DeadLetterFilter
 from embedq.broker.dispositions import AckWithResult
-from embedq.broker.jobs.suspension import Children, WaitRequest
+from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
 from embedq.broker.limits.options import parse_limits
 from embedq.broker.puts.staging import PlainBodies
 from embedq.broker.queues import deletion
@@ -171,9 +171,8 @@ def use_every_table(engine, clock, name):
     succeeded, redriven, failed, cancelled, retried, parent = leases
     admin.job_signal(parent.seq, "signal", b"1")
     children = Children([(name, draft(b""))], [0], [b"{}"])
-    admin.job_suspend(
-        name, parent.seq, parent.counter, WaitRequest("all", "gather", None, 1), children
-    )
+    waits = [Opening(WaitRequest("all", "gather", None, 1), children)]
+    admin.job_open_waits(name, parent.seq, parent.counter, waits, [], suspends=True)
     engine.settle([(succeeded, AckWithResult(("job", b"1", engine.now_ms(), 3_600_000)))])
     engine.reject(redriven)
     admin.redrive(name, DeadLetterFilter(), "test")
