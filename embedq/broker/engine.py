@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from embedq.broker.admin import Admin
     from embedq.broker.aio import LoopWaiter
     from embedq.storage.backup import BackupReport
+    from embedq.storage.verify import Verifier
 
 #: Stored token of the listener session, shared by all hosts of a database. It cannot collide with
 #: the token of an IPC client, which has 16 bytes.
@@ -89,6 +90,7 @@ class Engine:
         clock: Clock | None = None,
         limits: Limits = LIMITS,
         session: str | None = None,
+        verifier: Verifier | None = None,
     ) -> None:
         self.store = store
         self.limits = limits
@@ -124,11 +126,14 @@ class Engine:
             max_tasks=limits.group_max_ops,
             max_bytes=limits.group_max_bytes,
             clock=self.clock,
+            after_apply=partial(finish_commit, self),
         )
         self.attempt_limits = DeclaredLimits(store, self.writer, self.groups())
         self.history: HistoryRecorder = HistoryRecorder(self)
         self.pending_releases = PendingReleases(self.writer)
         self.prefetched = Prefetched(self.writer, self.settle, lambda: self.recalls)
+        # `finish_commit` uses the maintenance scheduler, so create it before the first commit.
+        self.maintenance: Maintenance = Maintenance(self, verifier)
         own = OpenSession(session or f"host-{os.getpid()}", self.now_ms())
         listeners = OpenSession("listeners", self.now_ms(), _LISTENER_TOKEN)
         self.writer.run(ExclusiveOpsTask([own, listeners, MarkAttemptLimits()]))
@@ -136,10 +141,8 @@ class Engine:
         self.listener_session = listeners.id
         self.opened_at = self.monotonic()
         self.reader = DatabaseReader(store.query, self.ids, self.clock, self.opened_at)
-        self.maintenance: Maintenance = Maintenance(self)
         store.workflows.now_ms = self.now_ms
         store.dead_jobs.before_commit = partial(enqueue_handlers, self)
-        self.writer.after_apply = partial(finish_commit, self)
         self._load_limits()
         on_fork(self)
 

@@ -92,9 +92,7 @@ def _open_file(
             from embedq.storage.verify import Verifier  # noqa: PLC0415  # lazy import
 
             verifier = Verifier(store)
-        engine = Engine(store, clock=clock, limits=limits)
+        return Engine(store, clock=clock, limits=limits, verifier=verifier)
     except BaseException:
         store.close(clean=False)
         raise
-    engine.maintenance.verifier = verifier
-    return engine

@@ -62,7 +62,7 @@ class Maintenance:
     message with a waiting consumer becomes due. Tests call `run_once` instead.
     """
 
-    def __init__(self, engine: Core) -> None:
+    def __init__(self, engine: Core, verifier: Verifier | None = None) -> None:
         self._engine = engine
         self._wake = Wakeup()
         self._stopping = False
@@ -109,7 +109,7 @@ class Maintenance:
         self._batch_lock = new_rlock()
         self._failed_batches = 0
         #: Verifies the database incrementally after a possible power loss.
-        self.verifier: Verifier | None = None
+        self.verifier = verifier
 
     # The maintenance thread
 
@@ -563,8 +563,8 @@ class SessionSweeper:
     def __init__(self, engine: Core, state: CleanupState) -> None:
         self._engine = engine
         self._state = state
-        #: The closed sessions at the previous sweep; at first, any session of an earlier host.
-        self._closed_before: Container[int] = range(engine.session)
+        #: The closed sessions at the previous sweep, or None before the first one.
+        self._closed_before: Container[int] | None = None
 
     def sweep(self) -> Batches:
         """Delete unreferenced closed sessions once enough have accumulated.
@@ -573,6 +573,8 @@ class SessionSweeper:
         committed.
         """
         store = self._engine.store
+        if self._closed_before is None:
+            self._closed_before = range(self._engine.session)  # the sessions of earlier hosts
         closed = store.closed_sessions()
         ended = {id_ for id_ in closed if id_ in self._closed_before}
         self._closed_before = closed
