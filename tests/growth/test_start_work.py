@@ -43,7 +43,7 @@ def test_client_declares_each_existing_queue_twice(location, monkeypatch):
         pass
     calls = record_calls(monkeypatch, CallHandler, "call")
     with Broker(location, durability="normal"), with_jobs(location, role="client"):
-        methods = Counter(request.verb for _, _, request in calls)
+        methods = Counter(request.method for _, _, request in calls)
     assert methods["declare"] == 2 * JOBS  # when it connects, and after the start hooks
     assert sum(count for count in methods.values() if count >= JOBS) <= 7 * JOBS
 

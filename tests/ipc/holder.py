@@ -25,7 +25,7 @@ def main(
     peer = Peer(endpoint)
     table = ProgressTable.create(Path(folder), peer.token)
     watcher = None if supervisor is None else bytes.fromhex(supervisor)
-    welcome = peer.hello(name="holder", marks=str(table.path), boss=watcher)
+    welcome = peer.hello(name="holder", progress_table=str(table.path), supervisor=watcher)
     table.rewrite(welcome.epoch)
     say(peer.token.hex())
     leases: list[protocol.WireLease] = []

@@ -65,7 +65,9 @@ class Client:
         self.hello()
 
     def hello(self, held: list[protocol.HeldLease] | None = None) -> protocol.Welcome:
-        welcome = self.peer.hello(epoch=self.epoch, marks=str(self.table.path), held=held or [])
+        welcome = self.peer.hello(
+            epoch=self.epoch, progress_table=str(self.table.path), held=held or []
+        )
         self.epoch = welcome.epoch
         self.table.rewrite(welcome.epoch)
         return welcome

@@ -71,7 +71,7 @@ class Resender:
         response = self.peer.response_to(call.n)
         if isinstance(response, protocol.ErrorResponse):
             return response.code
-        return method_specs()[call.verb].decode_result(bytes(response.value))
+        return method_specs()[call.method].decode_result(bytes(response.value))
 
     def change_host(self) -> None:
         self.hosts.open()

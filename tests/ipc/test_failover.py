@@ -327,7 +327,9 @@ def test_progress_is_applied_after_a_lost_welcome_frame(
     token = client.peer.token
     client.peer.close()
     client.peer = hosts.peer(session=token, numbers=client.numbers)
-    welcome = client.peer.hello(epoch=client.epoch, marks=str(client.table.path), held=held)
+    welcome = client.peer.hello(
+        epoch=client.epoch, progress_table=str(client.table.path), held=held
+    )
     assert len(welcome.tokens) == 4  # reissued, but the table still has the first epoch
     hosts.open(serve=False)
     client.table.close(remove=False)
@@ -364,7 +366,9 @@ def test_progress_survives_a_kill_during_rewrite(hosts: Hosts, renamed: int) -> 
     token = client.peer.token
     client.peer.close()
     client.peer = hosts.peer(session=token, numbers=client.numbers)
-    welcome = client.peer.hello(epoch=client.epoch, marks=str(client.table.path), held=held)
+    welcome = client.peer.hello(
+        epoch=client.epoch, progress_table=str(client.table.path), held=held
+    )
     counters = dict(welcome.tokens)
     how = [Progress.DONE, Progress.FAILED, Progress.STARTED]
     words = [(held[at].mark, encode_word(counters[at], how[at])) for at in range(3)]

@@ -55,7 +55,7 @@ REQUESTS: list[protocol.AnyRequest] = [
     protocol.Cancel(1),
     protocol.Extend(1, TOKEN, 2),
     protocol.AutoRenew(TOKEN, on=False),
-    protocol.Call(1, "verb", msgspec.Raw(b"\x92\x01\x02")),
+    protocol.Call(1, "method", msgspec.Raw(b"\x92\x01\x02")),
     protocol.Subscribe(["a", "b"]),
     protocol.Bye(1),
     protocol.Report(9, [protocol.WireDisposition(1, 2, 3, times=(4, 5))], [6], [7], 8),

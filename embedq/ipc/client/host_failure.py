@@ -30,7 +30,7 @@ def waits_for_next_host(request: protocol.Request) -> bool:
     """Return whether a request that a stopped store has refused is kept for the next host."""
     if isinstance(request, protocol.SettleAndClaim):
         return bool(request.most) and request.wait_ms != 0
-    return isinstance(request, protocol.Call) and request.verb in _RESULT_METHODS
+    return isinstance(request, protocol.Call) and request.method in _RESULT_METHODS
 
 
 def retryable_error(response: protocol.ErrorResponse) -> EmbedqError:

@@ -44,7 +44,9 @@ class PendingRequest:
     @property
     def may_be_stored(self) -> bool:
         """Whether a host may have committed it, so that the caller must not simply repeat it."""
-        is_recorded = isinstance(self.frame, protocol.Call) and self.frame.verb in RECORDED_METHODS
+        is_recorded = (
+            isinstance(self.frame, protocol.Call) and self.frame.method in RECORDED_METHODS
+        )
         return self.sent and (is_recorded or is_put(self.frame))
 
     def __repr__(self) -> str:

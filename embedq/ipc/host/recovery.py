@@ -432,7 +432,7 @@ class RecoveredSessions:
             if id_ not in recovered.awaited:
                 table_path = str(runtime_dir.progress_path(self._cleanup.progress_dirs, token))
                 pid = owner_pid(table_path) or 0
-            hello = protocol.Hello("", token, names.get(id_, ""), pid, marks=table_path)
+            hello = protocol.Hello("", token, names.get(id_, ""), pid, progress_table=table_path)
             self._by_id[id_] = Session(hello, RequestLog(id_), 0, recovering=True)
         return list(self._by_id.values())
 

@@ -167,8 +167,10 @@ class SessionManager:
         on_open: Callable[[Session], object],
     ) -> None:
         now = self._engine.now_ms()
-        op = OpenSession(hello.name, now, hello.session, awaited=hello.marks is None)
-        op.parent = self._engine.session if hello.boss == self._own_token else hello.boss
+        op = OpenSession(hello.name, now, hello.session, awaited=hello.progress_table is None)
+        op.parent = (
+            self._engine.session if hello.supervisor == self._own_token else hello.supervisor
+        )
         try:
             await self._engine.arun(ExclusiveOpsTask([op]))
         except EmbedqError as error:
@@ -180,7 +182,7 @@ class SessionManager:
                 self._start_grace_period(session)
             return
         if session is None or session.recovering:
-            slots = _slot_count(hello.marks)
+            slots = _slot_count(hello.progress_table)
             request_log = RequestLog(op.id, decode_put_results(op.requests))
             if session is None:
                 session = Session(hello, request_log, slots, recovering=True)
@@ -236,7 +238,7 @@ class SessionManager:
             key=engine.store.key,
             now_ms=engine.now_ms(),
             tokens=tokens,
-            marks=session.slots,
+            progress_slots=session.slots,
             max_bytes=protocol.request_limit(engine.limits),
             epoch_id=engine.store.epoch_starts[-1].id,
             replaced_after=self._replaced_after(hello.known),

@@ -115,7 +115,7 @@ class Client(RemoteEngine):
         self.held_leases.present()
         self._on_welcome(
             protocol.Welcome(
-                2, 1, 1, bytes(16), 0, max_bytes=1, epoch_id=2, tokens=[(0, NEW)], marks=4
+                2, 1, 1, bytes(16), 0, max_bytes=1, epoch_id=2, tokens=[(0, NEW)], progress_slots=4
             )
         )
 

@@ -38,7 +38,9 @@ class Client:
     def __init__(self, folder: Path, *, epoch: int = EPOCH, marked: bool = True) -> None:
         self.table = ProgressTable.create(folder, os.urandom(16))
         path = str(self.table.path) if marked else None
-        hello = protocol.Hello(__version__, session=b"x" * 16, name="c", pid=1, marks=path)
+        hello = protocol.Hello(
+            __version__, session=b"x" * 16, name="c", pid=1, progress_table=path
+        )
         self.session = Session(hello, RequestLog(1), 8)
         self.group = Group()
         for seq in range(1, 6):

@@ -33,7 +33,7 @@ def leases() -> list[Lease]:
 
 def make_session(*, slots: int = 4, table: Path | None = None) -> Session:
     path = None if table is None else str(table)
-    hello = protocol.Hello(__version__, bytes(16), "client", 4711, marks=path)
+    hello = protocol.Hello(__version__, bytes(16), "client", 4711, progress_table=path)
     return Session(hello, RequestLog(3), slots)
 
 

@@ -112,8 +112,8 @@ def test_progress_table_path_from_a_remote_client_is_ignored(
 ) -> None:
     marks = tcp_host.server._folder / f"{'0' * 32}.marks"
     marks.write_bytes(bytes(80))
-    welcome = tcp_host.remote(hello=False).hello(marks=str(marks))
-    assert welcome.marks == 0
+    welcome = tcp_host.remote(hello=False).hello(progress_table=str(marks))
+    assert welcome.progress_slots == 0
     assert marks.exists()
 
 
