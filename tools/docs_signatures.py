@@ -17,6 +17,17 @@ WIDTH: Final = 80
 _DURATION: Final = "str | float | timedelta"
 
 
+def _without_metadata(annotation: str) -> str:
+    """Return `T` for `Annotated[T, ...]`, and any other annotation unchanged."""
+    if annotation.startswith("Annotated["):
+        match ast.parse(annotation, mode="eval").body:
+            case ast.Subscript(slice=ast.Tuple(elts=[annotated, *_])):
+                return ast.unparse(annotated)
+            case _:
+                pass
+    return annotation
+
+
 def type_text(annotation: object, names: Mapping[str, Any]) -> str:
     """Format an annotation without module names. `names` resolves aliases in its strings."""
 
@@ -28,6 +39,7 @@ def type_text(annotation: object, names: Mapping[str, Any]) -> str:
     if isinstance(annotation, ForwardRef):
         annotation = annotation.__forward_arg__
     if isinstance(annotation, str):
+        annotation = _without_metadata(annotation)
         # Quoted values of a Literal match as a whole, and so remain unchanged.
         text = re.sub(r"'[^']*'|\w+", expand, annotation.replace("builtins.", ""))
     elif isinstance(annotation, list):
@@ -95,14 +107,22 @@ def _definition(name: str, function: Callable[..., object]) -> str:
     return "\n".join([start, *(_indented(f"{part},") for part in parts), end])
 
 
+def unpacked_options(function: Callable[..., object]) -> type | None:
+    """Return the TypedDict that declares the `**options` of a function or its overloads."""
+    variants = get_overloads(function) if inspect.isfunction(function) else ()
+    for variant in variants or [function]:
+        if found := re.search(r"Unpack\[(\w+)\]", _definition("", variant)):
+            options: type = _names(function.__module__)[found[1]]
+            return options
+    return None
+
+
 def signature_of(name: str, function: Callable[..., object]) -> str:
     """Format a function or its overloads, followed by the types of its `**options`."""
     variants = get_overloads(function) if inspect.isfunction(function) else ()
     text = "\n".join(_definition(name, variant) for variant in variants or [function])
-    if options := re.search(r"Unpack\[(\w+)\]", text):
-        text += "\n\n" + fields_of(
-            _names(function.__module__)[options[1]], "(TypedDict, total=False)"
-        )
+    if options := unpacked_options(function):
+        text += "\n\n" + fields_of(options, "(TypedDict, total=False)")
     return text
 
 

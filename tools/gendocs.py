@@ -18,7 +18,7 @@ sys.path.insert(0, str(ROOT))
 import click  # noqa: E402
 
 from docs_diagram import state_diagram  # noqa: E402
-from docs_signatures import fields_of, property_of, signature_of  # noqa: E402
+from docs_signatures import fields_of, property_of, signature_of, unpacked_options  # noqa: E402
 from embedq import decisions, errors, limits  # noqa: E402
 from embedq.cli import exits, program  # noqa: E402
 from embedq.envelope import lifecycle  # noqa: E402
@@ -323,6 +323,16 @@ def _described(signature: str, description: str) -> list[str]:
     return [_code(signature), description]
 
 
+def _option_descriptions(function: Callable[..., object]) -> Iterable[str]:
+    """Yield the `#:` comments of the fields of a function's `**options`, if each has one."""
+    if (options := unpacked_options(function)) is None:
+        return
+    comments = comments_of(sys.modules[options.__module__], options.__name__)
+    if all(comments.get(name) for name in options.__annotations__):
+        yield f"The fields of `{options.__name__}`:"
+        yield "\n".join(f"* `{name}`: {comment}" for name, comment in comments.items())
+
+
 def _api_entry(path: str) -> Iterable[str]:
     target = pkgutil.resolve_name(path)
     name, text = target.__name__, _markdown(target)
@@ -351,6 +361,7 @@ def _api_entry(path: str) -> Iterable[str]:
             describe = signature_of if function is member else property_of
             yield f"### {name}.{attribute}"
             yield from _described(describe(attribute, function), _markdown(function))
+            yield from _option_descriptions(function)
             if f"a{attribute}" in members:
                 yield f"Async variant: `a{attribute}`."
 
