@@ -15,6 +15,7 @@ import pytest
 from embedq import Broker, Reject, RetryPolicy, current_job
 from embedq.app.options import PutOptions, QueueOptions
 from embedq.app.quota import QuotaOptions
+from embedq.broker.dead_letters import DeadFilters
 from embedq.errors import DeliveryError, JobError, QueueError, UsageError
 from embedq.limits import MIB, Limits
 from tests.processes import TIMEOUT_S
@@ -227,6 +228,9 @@ OPTIONS = {
     "Broker.quota": list(get_type_hints(QuotaOptions)),
     "Quota.set": list(get_type_hints(QuotaOptions)),
     "RetryPolicy": list(inspect.signature(RetryPolicy).parameters),
+    "DeadLetters.list": list(get_type_hints(DeadFilters)),
+    "DeadLetters.redrive": list(get_type_hints(DeadFilters)),
+    "DeadLetters.purge": list(get_type_hints(DeadFilters)),
     "Queue.put": PUT,
     "Queue.put_many": PUT,
     "Queue.group": ["name", "start"],
