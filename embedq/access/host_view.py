@@ -7,10 +7,8 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
-from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
-    from embedq.access import stored_stats
     from embedq.broker import dead_letters as letters
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.jobs.blockers import Blockers
@@ -26,9 +24,6 @@ if TYPE_CHECKING:
     from embedq.storage.read.jobs import JobRecord, ScheduleRecord
     from embedq.storage.read.outbox import OutboxStatus
     from embedq.storage.read.timeline import TimelineRecord
-else:
-    stored_stats = lazy_module("embedq.access.stored_stats", globals())
-    letters = lazy_module("embedq.broker.dead_letters", globals())
 
 R = TypeVar("R", Stored, DeadRow)
 
@@ -94,12 +89,16 @@ class HostView:
 
     def dead_letters(self, queue: str) -> letters.DeadLetters:
         """Return the value of `Queue.dead`."""
+        from embedq.broker import dead_letters as letters  # noqa: PLC0415
+
         return letters.DeadLetters(self._backend, self.queue(queue))
 
     # Statistics
 
     def counts(self) -> CountsReport:
         """Count the stored messages and dead letters of all queues."""
+        from embedq.access import stored_stats  # noqa: PLC0415
+
         report = self._admin.stored_counts()
         stored_stats.correct_counts(report.counts, self.stats)
         return report

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from embedq.access.host_view import HostView
 from embedq.access.observer import NO_RESPONSE, Connect
 from embedq.access.queries import StoreQueries
+from embedq.broker.monitoring import counts_report, history, streams
 from embedq.envelope.ids import SEQ_MAX
 from embedq.errors import GroupNotFound, QueueNotFound, StorageError, WrongVersion, copy_error
 from embedq.ipc.runtime_dir import find_host
@@ -23,27 +24,17 @@ from embedq.storage.read.limits import uses_quota
 from embedq.storage.read.open_deliveries import last_possibly_open, may_have_open
 from embedq.storage.read.reader import DatabaseReader
 from embedq.storage.read.standalone import StandaloneReader
-from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
-    from embedq.access import stored_dead_letters as stored_letters, stored_stats
     from embedq.broker.backend import Backend
     from embedq.broker.dead_letters import DeadLetters
     from embedq.broker.limits import quota_status as quotas
-    from embedq.broker.monitoring import counts_report, history, streams
     from embedq.broker.monitoring.stats import BrokerStats, GroupStats, QueueStats
     from embedq.broker.redaction.redaction import Redact
     from embedq.storage.database import Connection
     from embedq.storage.disk.lockfile import Owner
     from embedq.storage.read.timeline import TimelineRecord
     from embedq.storage.rows import DeliveryRow, Stored
-else:
-    quotas = lazy_module("embedq.broker.limits.quota_status", globals())
-    stored_letters = lazy_module("embedq.access.stored_dead_letters", globals())
-    stored_stats = lazy_module("embedq.access.stored_stats", globals())
-    counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
-    history = lazy_module("embedq.broker.monitoring.history", globals())
-    streams = lazy_module("embedq.broker.monitoring.streams", globals())
 
 T = TypeVar("T")
 
@@ -188,12 +179,16 @@ class StoreView(StoreQueries):
 
     def dead_letters(self, queue: str) -> DeadLetters:
         """Return the value of `Queue.dead`, without the methods that change dead letters."""
-        return stored_letters.stored_dead_letters(self, self.queue(queue), self._redact)
+        from embedq.access import stored_dead_letters  # noqa: PLC0415
+
+        return stored_dead_letters.stored_dead_letters(self, self.queue(queue), self._redact)
 
     # Statistics
 
     def counts(self) -> counts_report.CountsReport:
         """Count the stored messages and dead letters of all queues."""
+        from embedq.access import stored_stats  # noqa: PLC0415
+
         report = counts_report.counts_report(self.store, self.store.path, self.store.signature)
         stored_stats.correct_counts(report.counts, lambda: self._ask(_stats_of, lambda: None))
         report.counts.exact &= self.host_error is None
@@ -201,6 +196,8 @@ class StoreView(StoreQueries):
 
     def stats(self, running: int = 0, stuck: int = 0) -> BrokerStats:
         """Return the statistics of all queues. Without a host, its counters are zero."""
+        from embedq.access import stored_stats  # noqa: PLC0415
+
         stats = self._ask(
             lambda host: host.admin.stats(running=running, stuck=stuck),
             lambda: stored_stats.stored_stats(self._store, running, stuck),
@@ -225,6 +222,8 @@ class StoreView(StoreQueries):
         """Return the intervals of a queue, or of all queues. A host has the unsaved ones too."""
 
         def backlog() -> int:
+            from embedq.access import stored_stats  # noqa: PLC0415
+
             queues = stored_stats.stored_stats(self._store).queues
             return sum(each.length for each in queues if queue in {None, each.name})
 
@@ -324,6 +323,8 @@ class StoreView(StoreQueries):
 
     def quota_list(self, query: quotas.QuotaQuery) -> list[quotas.QuotaStatus]:
         """Return the status of the selected quotas. Without a host, no call is running."""
+        from embedq.broker.limits import quota_status as quotas  # noqa: PLC0415
+
         stored = self.read(quotas.stored_statuses, query, self.now_ms())
         return stored and self._corrected(stored, lambda host: host.admin.quota_list(query))
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
+from embedq.broker.redaction import redactor as redaction
 from embedq.clock import SystemClock, parse_duration
 from embedq.envelope.ids import MessageIds, is_outbox_id
 from embedq.errors import (
@@ -26,16 +27,18 @@ from embedq.errors import (
     invalid_value,
     short_repr,
 )
+from embedq.jobs import watch_timeout
+from embedq.jobs.encoding import results, signals
 from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.interfaces import JobBroker, JobOutboxes
 from embedq.jobs.logs.records import JobLogRecord, log_records
+from embedq.jobs.running import failures
 from embedq.jobs.status import JobStatus, job_status
 from embedq.message import Receipt
 from embedq.names import BATCH_QUEUE, check_key
 from embedq.policy import Duration
 from embedq.storage.read.jobs import FINAL_STATES, JOB_GROUP, JobRecord
 from embedq.support.imports import imported_module
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.serializable import Serializable
 from embedq.support.unknown_names import explain_attributes
 from embedq.workers.reporting.running_job import CURRENT_JOB, ENCLOSING_JOB, job_in
@@ -43,24 +46,7 @@ from embedq.workers.reporting.running_job import CURRENT_JOB, ENCLOSING_JOB, job
 if TYPE_CHECKING:
     import asyncio
 
-    from embedq.broker import dead_letters
     from embedq.broker.backend import Backend
-    from embedq.broker.jobs import signal_keys, suspension, waiting
-    from embedq.broker.redaction import redactor as redaction
-    from embedq.jobs import context as job_context, watch_timeout
-    from embedq.jobs.encoding import results, signals
-    from embedq.jobs.running import failures
-else:
-    watch_timeout = lazy_module("embedq.jobs.watch_timeout", globals())
-    dead_letters = lazy_module("embedq.broker.dead_letters", globals())
-    signal_keys = lazy_module("embedq.broker.jobs.signal_keys", globals())
-    suspension = lazy_module("embedq.broker.jobs.suspension", globals())
-    waiting = lazy_module("embedq.broker.jobs.waiting", globals())
-    redaction = lazy_module("embedq.broker.redaction.redactor", globals())
-    job_context = lazy_module("embedq.jobs.context", globals())
-    failures = lazy_module("embedq.jobs.running.failures", globals())
-    results = lazy_module("embedq.jobs.encoding.results", globals())
-    signals = lazy_module("embedq.jobs.encoding.signals", globals())
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
@@ -361,6 +347,8 @@ class JobHandle(Serializable, Generic[R]):
             Whether the job was redriven. A job that has not failed is not changed, nor is one
                 whose unique key another call holds.
         """
+        from embedq.broker import dead_letters  # noqa: PLC0415
+
         record = self._record()
         if record.state != "failed":
             return False
@@ -419,6 +407,8 @@ class JobHandle(Serializable, Generic[R]):
             InvalidPayload: The value cannot be encoded.
             LimitExceeded: The JSON of the value exceeds `signal_bytes`.
         """
+        from embedq.broker.jobs import signal_keys, suspension  # noqa: PLC0415
+
         backend = self._broker.backend
         name = check_key(name, "signal name")
         data = signals.encode_signal(value, f"signal {short_repr(name)}")
@@ -503,6 +493,8 @@ class JobHandle(Serializable, Generic[R]):
 
     def _warn_of_deadlock(self, record: JobRecord) -> None:
         """Warn once if the running job occupies one of the workers that this job needs."""
+        from embedq.jobs import context as job_context  # noqa: PLC0415
+
         running = job_context.current_job().waits.delivery
         for name in self._needed_jobs(record, running.queue):
             if (running.queue, name) not in _warned:
@@ -540,6 +532,8 @@ class JobHandle(Serializable, Generic[R]):
     def _unblock(self, record: JobRecord, *, is_poll: bool = False) -> None:
         """Keep a job that waits for this one from blocking it, or a job that it needs."""
         if _is_in_job() and record.seq and record.state not in FINAL_STATES:
+            from embedq.jobs import context as job_context  # noqa: PLC0415
+
             job_context.report_wait(self._broker.holder.view.ids, record.seq, is_poll=is_poll)
 
     def _is_finished(self) -> bool:
@@ -547,7 +541,7 @@ class JobHandle(Serializable, Generic[R]):
         return record.state in FINAL_STATES
 
     def _remaining(self, record: JobRecord, deadline: float) -> float:
-        return min(self._time_left(record, deadline), waiting.WAIT_MAX_S, WARN_AFTER_S)
+        return min(self._time_left(record, deadline), WARN_AFTER_S)
 
     def _time_left(self, record: JobRecord, deadline: float) -> float:
         seconds, path = deadline - _monotonic(), self._broker.holder.path
@@ -616,6 +610,8 @@ def wait_slots() -> asyncio.Semaphore:
 async def await_change(backend: Backend, record: JobRecord) -> None:
     """Return when a stored job may differ from `record`."""
     import asyncio  # noqa: PLC0415  # lazy import
+
+    from embedq.broker.jobs import waiting  # noqa: PLC0415
 
     slots = wait_slots()
     if slots.locked():  # Other waits can hold all slots indefinitely.

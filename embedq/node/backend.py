@@ -14,6 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, ClassVar, TypeAlias, cast
 
+from embedq.access import host_view, observer as observers
 from embedq.access.location import Location, locate
 from embedq.broker.redaction.redaction import safe_redactor
 from embedq.clock import Clock
@@ -26,6 +27,7 @@ from embedq.errors import (
     WrongVersion,
     join_hint,
 )
+from embedq.ipc import same_release
 from embedq.limits import Limits, queue_defaults_of, unsupported_values
 from embedq.node.host import Host
 from embedq.node.roles import Node, open_node
@@ -34,7 +36,6 @@ from embedq.node.settings import Settings, check_arguments, check_clock_and_limi
 from embedq.platform import is_frozen_child
 from embedq.support.fork import detect_fork, immortalise, is_multiprocessing_child, on_fork
 from embedq.support.imports import imported_module
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import LazyRLock, new_lock
 from embedq.telemetry.events import Events, Listener, check_listener
 from embedq.workers.child.worker_context import CURRENT_WORKER, EXIT_UNGUARDED
@@ -43,22 +44,16 @@ from embedq.workers.consumer.registry import Consumers
 if TYPE_CHECKING:
     from asyncio import Future
 
-    from embedq.access import host_view, observer as observers
     from embedq.access.observer import Observer
     from embedq.access.view import View
     from embedq.broker.backend import Backend, QueueHandle
     from embedq.broker.redaction.redaction_rules import Rule
     from embedq.broker.redaction.redactor import Redactor
-    from embedq.ipc import same_release
     from embedq.ipc.client.engine import RemoteEngine
     from embedq.policy import RetryPolicy
     from embedq.storage.retained_memory import RetainedMemoryStore
     from embedq.telemetry.propagation import Variables
     from embedq.workers.manager import ConsumerManager
-else:
-    same_release = lazy_module("embedq.ipc.same_release", globals())
-    host_view = lazy_module("embedq.access.host_view", globals())
-    observers = lazy_module("embedq.access.observer", globals())
 
 #: A backend and its handle for one queue. The pair is valid until the backend is closed.
 OpenQueue: TypeAlias = "tuple[Backend, QueueHandle]"

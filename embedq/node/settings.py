@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, cast
+from typing import Any, Final, Literal, cast
 
 from embedq.access.location import Location, locate
 from embedq.broker.redaction.redaction import Patterns, Redact
@@ -23,14 +23,9 @@ from embedq.limits import Limits
 from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
+from embedq.support import textfile
 from embedq.support.database_url import without_credentials
-from embedq.support.lazy_modules import lazy_module
 from embedq.telemetry.log_levels import OFF, parse_log_level
-
-if TYPE_CHECKING:
-    from embedq.support import textfile
-else:
-    textfile = lazy_module("embedq.support.textfile", globals())
 
 Durability = Literal["full", "normal"]
 Role = Literal["auto", "host", "client"]

@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import StoreOnlyTask
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.storage.ops import sign_outs
-else:
-    sign_outs = lazy_module("embedq.storage.ops.sign_outs", globals())
+from embedq.storage.ops import sign_outs
 
 
 class DashboardAdmin(AdminBase):

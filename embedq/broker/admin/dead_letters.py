@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, non_idempotent
 from embedq.broker.core import Progress
 from embedq.broker.dead_letters import (
@@ -15,13 +13,8 @@ from embedq.broker.dead_letters import (
 from embedq.broker.monitoring.stats import (
     ensure_exact_counts,
 )
+from embedq.broker.settlement import imported
 from embedq.storage.rows import DeadRow
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.settlement import imported
-else:
-    imported = lazy_module("embedq.broker.settlement.imported", globals())
 
 
 class DeadLetterAdmin(AdminBase):

@@ -2,37 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import StoreOnlyTask
+from embedq.broker.jobs import blockers, result_waits, spark_writes, tasks as job_tasks, waiting
 from embedq.broker.jobs.run_now import run_now
 from embedq.storage.ops import SaveProgress
 from embedq.storage.ops.job_logs import SaveLogs
-from embedq.storage.read import jobs as job_queries, reopening
+from embedq.storage.read import job_scan as job_scans, jobs as job_queries, reopening
 from embedq.storage.read.job_logs import AttemptLines, LogChunk
 from embedq.storage.read.jobs import (
     JobProgress,
     JobRecord,
 )
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import (
-        blockers,
-        result_waits,
-        spark_writes,
-        tasks as job_tasks,
-        waiting,
-    )
-    from embedq.storage.read import job_scan as job_scans
-else:
-    spark_writes = lazy_module("embedq.broker.jobs.spark_writes", globals())
-    job_tasks = lazy_module("embedq.broker.jobs.tasks", globals())
-    result_waits = lazy_module("embedq.broker.jobs.result_waits", globals())
-    blockers = lazy_module("embedq.broker.jobs.blockers", globals())
-    waiting = lazy_module("embedq.broker.jobs.waiting", globals())
-    job_scans = lazy_module("embedq.storage.read.job_scan", globals())
 
 
 class JobAdmin(AdminBase):

@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, recorded
+from embedq.broker.jobs import held_keys
 from embedq.broker.jobs.declarations import caller
+from embedq.broker.limits import declarations as declared_limits, keys as limit_keys
 from embedq.broker.limits.options import DeliveryLimit, QuotaValues, RateDelays
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import held_keys
-    from embedq.broker.limits import declarations as declared_limits, keys as limit_keys
-else:
-    declared_limits = lazy_module("embedq.broker.limits.declarations", globals())
-    held_keys = lazy_module("embedq.broker.jobs.held_keys", globals())
-    limit_keys = lazy_module("embedq.broker.limits.keys", globals())
 
 
 class LimitAdmin(AdminBase):

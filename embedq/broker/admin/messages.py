@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, non_idempotent, recorded
+from embedq.broker.claims import successors
 from embedq.broker.core import Progress, StoreOnlyTask
 from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.maintenance.expiry import set_expiry
 from embedq.broker.maintenance.purge import cancel_messages, purge_group, purge_queue
+from embedq.broker.monitoring import delivery_status as statuses
 from embedq.broker.settlement.settle import settle_by_seq
 from embedq.envelope.ids import SEQ_MAX
 from embedq.storage.ops.messages import ExtendDedupKeys, KeepLatestFileKeys
 from embedq.storage.rows import Stored
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.claims import successors
-    from embedq.broker.monitoring import delivery_status as statuses
-else:
-    statuses = lazy_module("embedq.broker.monitoring.delivery_status", globals())
-    successors = lazy_module("embedq.broker.claims.successors", globals())
 
 
 class MessageAdmin(AdminBase):

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import Core
-from embedq.broker.monitoring import history
+from embedq.broker.monitoring import history, running as activity
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
 from embedq.broker.monitoring.processes import ProcessInfo
 from embedq.broker.monitoring.recorder import backlogs_of
@@ -21,12 +19,6 @@ from embedq.broker.monitoring.stats import (
 )
 from embedq.broker.monitoring.subscribers import Interest, SubscriberRegistry
 from embedq.storage.read.history import JobTotals
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.monitoring import running as activity
-else:
-    activity = lazy_module("embedq.broker.monitoring.running", globals())
 
 
 class MonitoringAdmin(AdminBase):

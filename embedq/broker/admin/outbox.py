@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase
 from embedq.broker.admin.job_declarations import register_job_queue
 from embedq.broker.core import StoreOnlyTask
-from embedq.storage.read import jobs as job_queries
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.storage.read import outbox as outbox_queries
-else:
-    outbox_queries = lazy_module("embedq.storage.read.outbox", globals())
+from embedq.storage.read import jobs as job_queries, outbox as outbox_queries
 
 
 class OutboxAdmin(AdminBase):

@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, recorded
+from embedq.broker.limits import quota_changes, quota_status
 from embedq.broker.limits.options import QuotaValues
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.limits import quota_changes, quota_status
-else:
-    quota_changes = lazy_module("embedq.broker.limits.quota_changes", globals())
-    quota_status = lazy_module("embedq.broker.limits.quota_status", globals())
 
 
 class QuotaAdmin(AdminBase):

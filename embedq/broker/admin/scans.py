@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -14,12 +14,7 @@ from embedq.broker.queues.offsets import (
     register_offset_group,
 )
 from embedq.errors import InvalidOption
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.storage.read import scan
-else:
-    scan = lazy_module("embedq.storage.read.scan", globals())
+from embedq.storage.read import scan
 
 T = TypeVar("T")
 #: Maximum bytes per column in a `feed_part` response. The host holds a few responses at once.

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import Core
+from embedq.broker.jobs import schedules
 from embedq.broker.jobs.bounds import UNBOUNDED, Bounds, with_bounds
 from embedq.broker.jobs.declarations import Declarations
 from embedq.storage.read import jobs as job_queries
@@ -13,12 +12,6 @@ from embedq.storage.read.jobs import (
     ScheduleDefinition,
     ScheduleRecord,
 )
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import schedules
-else:
-    schedules = lazy_module("embedq.broker.jobs.schedules", globals())
 
 
 class ScheduleAdmin(AdminBase):

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import StoreOnlyTask
-from embedq.storage.ops import EndStep, Op, SaveStep
+from embedq.broker.jobs import running_steps, tasks as job_tasks
+from embedq.storage.ops import EndStep, Op, SaveStep, timeline as timeline_ops
 from embedq.storage.ops.jobs import SaveLateStep
 from embedq.storage.ops.journal import (
     HandleStepErrors,
@@ -15,19 +14,7 @@ from embedq.storage.ops.journal import (
     SaveObservations,
     SaveStepErrors,
 )
-from embedq.storage.read import jobs as job_queries, journal
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import running_steps, tasks as job_tasks
-    from embedq.storage.ops import timeline as timeline_ops
-    from embedq.storage.read import outline, timeline
-else:
-    outline = lazy_module("embedq.storage.read.outline", globals())
-    job_tasks = lazy_module("embedq.broker.jobs.tasks", globals())
-    running_steps = lazy_module("embedq.broker.jobs.running_steps", globals())
-    timeline_ops = lazy_module("embedq.storage.ops.timeline", globals())
-    timeline = lazy_module("embedq.storage.read.timeline", globals())
+from embedq.storage.read import jobs as job_queries, journal, outline, timeline
 
 
 class StepAdmin(AdminBase):

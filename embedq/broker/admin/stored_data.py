@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase
+from embedq.broker.monitoring import counts_report
+from embedq.storage.read import browse
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.monitoring import counts_report
-    from embedq.storage.read import browse
-else:
-    counts_report = lazy_module("embedq.broker.monitoring.counts_report", globals())
-    browse = lazy_module("embedq.storage.read.browse", globals())
 
 
 class StoredDataAdmin(AdminBase):

@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from embedq.broker import streams
 from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import Core
-from embedq.support.lazy_modules import lazy_module
+from embedq.broker.monitoring import streams as stream_status
+from embedq.storage.read import streams as stream_records
 from embedq.support.locks import new_lock
-
-if TYPE_CHECKING:
-    from embedq.broker import streams
-    from embedq.broker.monitoring import streams as stream_status
-    from embedq.storage.read import streams as stream_records
-else:
-    streams = lazy_module("embedq.broker.streams", globals())
-    stream_status = lazy_module("embedq.broker.monitoring.streams", globals())
-    stream_records = lazy_module("embedq.storage.read.streams", globals())
 
 
 class StreamAdmin(AdminBase):

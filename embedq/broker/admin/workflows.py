@@ -2,21 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from embedq.broker.admin.base import AdminBase, recorded
+from embedq.broker.jobs import batch_calls, signal_keys, suspension
 from embedq.broker.state import WaitingRun
-from embedq.storage.read import workflows
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import batch_calls, signal_keys, suspension
-    from embedq.storage.read import batches
-else:
-    batches = lazy_module("embedq.storage.read.batches", globals())
-    signal_keys = lazy_module("embedq.broker.jobs.signal_keys", globals())
-    batch_calls = lazy_module("embedq.broker.jobs.batch_calls", globals())
-    suspension = lazy_module("embedq.broker.jobs.suspension", globals())
+from embedq.storage.read import batches, workflows
 
 
 class WorkflowAdmin(AdminBase):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from itertools import dropwhile
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
 
 from embedq.broker.claims.large_bodies import LARGE_BODY_BYTES, candidate_limit, excess_of
@@ -13,6 +13,7 @@ from embedq.broker.claims.refill import rebuild_index, refill_index
 from embedq.broker.core import BarrierTask, CompositeTask, Core, emit_message_event
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import NOT_REPEATED, UNSTARTED
+from embedq.broker.jobs import watchers
 from embedq.broker.maintenance.expiry import EXPIRED_DETAIL, expire_ahead
 from embedq.broker.puts.debounce import SupersedeTask, block_successors
 from embedq.broker.puts.encoding import checksum
@@ -47,12 +48,6 @@ from embedq.storage.ops import MoveToDead, Op, Redelivery, Start
 from embedq.storage.ops.prefetch import Withhold
 from embedq.storage.rows import Stored
 from embedq.storage.writer import Task
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import watchers
-else:
-    watchers = lazy_module("embedq.broker.jobs.watchers", globals())
 
 #: After claims have found this many expired messages, the next ones are expired in one batch.
 _EXPIRE_AHEAD_AFTER = 24

@@ -8,18 +8,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from embedq.broker.core import Core
+from embedq.broker.jobs import schedules
 from embedq.errors import ScheduleNotFound
 from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_lock
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import schedules
-else:
-    schedules = lazy_module("embedq.broker.jobs.schedules", globals())
 
 
 class Client(Protocol):

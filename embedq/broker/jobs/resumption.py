@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from embedq.broker.claims.ready import Entry
 from embedq.broker.core import Core, StoreOnlyTask
+from embedq.broker.jobs import watchers
 from embedq.broker.jobs.run_now import run_now
 from embedq.broker.maintenance.purge import PurgeTask
 from embedq.broker.state import QueueState
@@ -14,12 +15,6 @@ from embedq.names import BATCH_QUEUE
 from embedq.storage.ops import ExpireWaits, ForgetCancellations, Op, SaveCancellation
 from embedq.storage.ops.journal import RequestCleanup
 from embedq.storage.read import jobs as job_queries, journal, workflows as workflow_queries
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import watchers
-else:
-    watchers = lazy_module("embedq.broker.jobs.watchers", globals())
 
 #: The children that one commit cancels.
 _CANCEL_BATCH: Final = 500

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, overload
+from typing import Any, Literal, overload
 
 import msgspec
 
@@ -15,16 +15,8 @@ from embedq.message import ErrorInfo, for_display
 from embedq.storage.read.jobs import FINAL_STATES, JobProgress, JobRecord, JobState
 from embedq.storage.read.workflows import SignalRecord, WaitKind, WaitRecord
 from embedq.storage.rows import REDRIVEN_FROM
-from embedq.support.lazy_modules import lazy_module
+from embedq.support import child_errors, stored_result
 from embedq.support.serializable import Serializable
-
-if TYPE_CHECKING:
-    from embedq.broker.recovery import crash_reports
-    from embedq.support import child_errors, stored_result
-else:
-    child_errors = lazy_module("embedq.support.child_errors", globals())
-    stored_result = lazy_module("embedq.support.stored_result", globals())
-    crash_reports = lazy_module("embedq.broker.recovery.crash_reports", globals())
 
 
 class StepStatus(Serializable, msgspec.Struct, frozen=True):
@@ -277,6 +269,9 @@ def _duration_s(record: JobRecord) -> float | None:
     ended = record.finished if record.state == "succeeded" else record.ended
     if record.started is None or ended is None:
         return None
-    if record.crashed and not any(map(crash_reports.is_observed_exit, record.errors[-1:])):
-        return None  # the time until the next host started is not part of the attempt
+    if record.crashed:
+        from embedq.broker.recovery import crash_reports  # noqa: PLC0415
+
+        if not any(map(crash_reports.is_observed_exit, record.errors[-1:])):
+            return None  # the time until the next host started is not part of the attempt
     return max(0, ended - record.started) / 1000

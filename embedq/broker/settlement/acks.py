@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from zlib import crc32
 
 import msgspec
@@ -15,6 +15,7 @@ from embedq.broker.claims.refill import admit, advance_key
 from embedq.broker.core import Core
 from embedq.broker.dead_letters import record_dead_letter
 from embedq.broker.dispositions import LOG_SEPARATOR, AckWithResult
+from embedq.broker.jobs import running_steps
 from embedq.broker.puts.encoding import truncate_text
 from embedq.broker.redaction.redaction import safe_redactor
 from embedq.broker.state import NO_TIMES, GroupState, Lease
@@ -33,12 +34,6 @@ from embedq.storage.ops.prefetch import SetStarted
 from embedq.storage.read.job_logs import LogChunk
 from embedq.storage.rows import Waiting
 from embedq.storage.writer import Task
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.broker.jobs import running_steps
-else:
-    running_steps = lazy_module("embedq.broker.jobs.running_steps", globals())
 
 _session_of: Final = attrgetter("session")
 _decode_chunk = msgspec.msgpack.Decoder(LogChunk).decode

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -41,21 +41,15 @@ from embedq.cli.options import (
 )
 from embedq.jobs.batches.batch_results import shown_job
 from embedq.jobs.handle import existing, job_seq
+from embedq.jobs.inspection import timeline as timelines
 from embedq.jobs.inspection.parameters import format_arguments
 from embedq.jobs.inspection.search import JobSearch, as_listed, find_job
 from embedq.jobs.logs.records import JobLogRecord, displayed_records
 from embedq.jobs.status import ChildCounts, JobStatus, SignalStatus, WaitStatus, job_status
 from embedq.serialization.pydantic_dump import without_marks
 from embedq.support.humanize import elapsed
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.printable import escape_controls, log_text
 from embedq.support.stored_result import is_unstored, plain_json
-
-if TYPE_CHECKING:
-    from embedq.jobs.inspection import explanation as explanations, timeline as timelines
-else:
-    explanations = lazy_module("embedq.jobs.inspection.explanation", globals())
-    timelines = lazy_module("embedq.jobs.inspection.timeline", globals())
 
 _ERROR_CHARS: Final = 500
 
@@ -160,6 +154,8 @@ def show(common: GlobalOptions, job_id: str) -> None:
 
     In all job commands, ID can also be the short id that the dashboard displays.
     """
+    from embedq.jobs.inspection import explanation as explanations  # noqa: PLC0415
+
     view = database.open_reader(common)
     job_id = full_id(common, job_id)
     seq = job_seq(view.ids, job_id, view.outbox_job)

@@ -41,11 +41,11 @@ from embedq.jobs.declaring.unique_keys import merge_options
 from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
+from embedq.jobs.running import direct_call
 from embedq.jobs.status import JobStatus
 from embedq.message import Draft, draft
 from embedq.names import check_key, check_queue_name
 from embedq.policy import Duration, RetryPolicy, explicit_limit
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.telemetry.log_levels import parse_log_level
 from embedq.telemetry.propagation import Captured, with_headers
@@ -56,9 +56,6 @@ from embedq.workers.consumer.signature import inspect_signature, is_async
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
     from embedq.jobs.declaring.owners import Instance
-    from embedq.jobs.running import direct_call
-else:
-    direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
 
 P = ParamSpec("P")
 #: What a direct call returns. For an `async def`, this is a coroutine that produces R.

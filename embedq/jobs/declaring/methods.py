@@ -8,18 +8,12 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from embedq.errors import InvalidOption
+from embedq.jobs.declaring import owners
 from embedq.jobs.declaring.job import AnyJob, C, Job, P, R
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.jobs.declaring import owners
-    from embedq.jobs.running import direct_call
-else:
-    owners = lazy_module("embedq.jobs.declaring.owners", globals())
-    direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
+from embedq.jobs.running import direct_call
 
 _log = logging.getLogger("embedq.jobs")
 

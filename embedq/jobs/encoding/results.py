@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from embedq.errors import InvalidPayload
-from embedq.jobs.encoding import marked_json
+from embedq.jobs.encoding import lost_classes, marked_json, type_tree
 from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, is_json
 from embedq.serialization.pydantic_dump import without_marks
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.stored_result import (
     SEPARATOR,
     STORED_BYTES_MAX,
@@ -26,12 +25,6 @@ from embedq.support.stored_result import (
     split,
     unstored,
 )
-
-if TYPE_CHECKING:
-    from embedq.jobs.encoding import lost_classes, type_tree
-else:
-    lost_classes = lazy_module("embedq.jobs.encoding.lost_classes", globals())
-    type_tree = lazy_module("embedq.jobs.encoding.type_tree", globals())
 
 #: The maximum size of the JSON of a result.
 RESULT_BYTES_MAX: Final = 1 << 20

@@ -9,33 +9,22 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, partial
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
+from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
 from embedq.errors import InvalidPayload
+from embedq.jobs.encoding import (
+    contents,
+    marked_json,
+    restoring,
+    type_tree,
+    union_json,
+    untyped,
+    zoned_json,
+)
 from embedq.payload import JSON, converter, decode, encode
 from embedq.serialization.roundtrip import MaskedSecretError, children, differences, union_members
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.jobs.encoding import (
-        contents,
-        marked_json,
-        restoring,
-        type_tree,
-        union_json,
-        untyped,
-        zoned_json,
-    )
-else:
-    marked_json = lazy_module("embedq.jobs.encoding.marked_json", globals())
-    contents = lazy_module("embedq.jobs.encoding.contents", globals())
-    restoring = lazy_module("embedq.jobs.encoding.restoring", globals())
-    type_tree = lazy_module("embedq.jobs.encoding.type_tree", globals())
-    union_json = lazy_module("embedq.jobs.encoding.union_json", globals())
-    untyped = lazy_module("embedq.jobs.encoding.untyped", globals())
-    zoned_json = lazy_module("embedq.jobs.encoding.zoned_json", globals())
 
 _UNTYPED_HINT: Final = "use JSON values, or annotate the exact type, such as a dataclass"
 _SCALARS: Final = (int, bool, NoneType)

@@ -9,15 +9,12 @@ from typing import TYPE_CHECKING, Final
 
 from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, StorageError
-from embedq.support.lazy_modules import lazy_module
 from embedq.support.locks import new_rlock
 from embedq.support.wakeup import Wakeup
 from embedq.workers.supervision import supervised_thread
 
 if TYPE_CHECKING:
     from embedq.jobs.logs import run_log
-else:
-    run_log = lazy_module("embedq.jobs.logs.run_log", globals())
 
 #: A record is sent at the first or second interval after it was logged.
 INTERVAL_S: Final = 0.3

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -18,16 +18,9 @@ from embedq.jobs.encoding.codec import parse_call
 from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy, explicit_limit
 from embedq.storage.read.jobs import JOB_GROUP
-from embedq.support.lazy_modules import lazy_module
 from embedq.workers.consumer.options import make_spec
 from embedq.workers.consumer.routes import Route
 from embedq.workers.consumer.spec import ConsumerSpec, reference_to
-
-if TYPE_CHECKING:
-    from embedq.jobs.running import dispatch, enclosure
-else:
-    dispatch = lazy_module("embedq.jobs.running.dispatch", globals())
-    enclosure = lazy_module("embedq.jobs.running.enclosure", globals())
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -118,6 +111,8 @@ class JobRouter:
         }
 
     def _make_route(self, job: AnyJob, retry: RetryPolicy) -> Route:
+        from embedq.jobs.running import enclosure  # noqa: PLC0415
+
         is_async = self._signature.is_async or _runs_on_loop(job)
         call = self._signature.call
         if is_async:
@@ -145,12 +140,25 @@ def _make_handler(
     is_async: bool,
 ) -> Callable[..., object]:
     """Return a `def` or `async def` handler that can run all `jobs`."""
+    # A process that only enqueues also makes handlers, so the first call imports `dispatch`.
+    run_job: Callable[..., object] | None = None
+    arun_job: Callable[..., Awaitable[object]] | None = None
 
     def run(body: bytes, delivery: Delivery[bytes], spark: object = None) -> object:
-        return dispatch.run_job(jobs, redactor, body, delivery, spark)
+        nonlocal run_job
+        if run_job is None:
+            from embedq.jobs.running import dispatch  # noqa: PLC0415
+
+            run_job = dispatch.run_job
+        return run_job(jobs, redactor, body, delivery, spark)
 
     async def arun(body: bytes, delivery: Delivery[bytes]) -> object:
-        return await dispatch.arun_job(jobs, redactor, body, delivery)
+        nonlocal arun_job
+        if arun_job is None:
+            from embedq.jobs.running import dispatch  # noqa: PLC0415
+
+            arun_job = dispatch.arun_job
+        return await arun_job(jobs, redactor, body, delivery)
 
     handler: Callable[..., object] = arun if is_async else run
     # With a fixed name, each new consumer of the queue replaces the previous one, and a worker

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from embedq.broker.async_variant import async_variant
+from embedq.broker.jobs import schedules as stored_schedules
 from embedq.broker.jobs.bounds import make_bounds, make_period
 from embedq.broker.jobs.timetable import Timetable
 from embedq.errors import InvalidOption, short_repr
@@ -27,15 +28,10 @@ from embedq.message import Receipt
 from embedq.names import check_key
 from embedq.policy import Duration
 from embedq.storage.read.jobs import ScheduleDefinition
-from embedq.support.lazy_modules import lazy_module
 
 if TYPE_CHECKING:
     from datetime import datetime
     from zoneinfo import ZoneInfo
-
-    from embedq.broker.jobs import schedules as stored_schedules
-else:
-    stored_schedules = lazy_module("embedq.broker.jobs.schedules", globals())
 
 
 class Schedules:

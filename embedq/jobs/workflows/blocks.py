@@ -15,17 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from embedq.jobs.workflows.callers import run_in_contexts
 from embedq.jobs.workflows.concurrency import pauses_until
+from embedq.support import awaiting
 from embedq.support.handler_kinds import HandlerKind, handler_kind
 from embedq.support.imports import imported_module
-from embedq.support.lazy_modules import lazy_module
 from embedq.workers.reporting.running_job import CURRENT_JOB
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Task
 
-    from embedq.support import awaiting
-else:
-    awaiting = lazy_module("embedq.support.awaiting", globals())
 
 #: How long a thread waits for the task that has started it to reach its `await`.
 _AWAIT_S: Final = 0.5

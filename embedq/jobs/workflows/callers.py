@@ -12,16 +12,13 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from embedq.support import awaiting
 from embedq.support.imports import imported_module
-from embedq.support.lazy_modules import lazy_module
 from embedq.workers.reporting.running_job import CURRENT_JOB, ENCLOSING_JOB
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop, Task
 
-    from embedq.support import awaiting
-else:
-    awaiting = lazy_module("embedq.support.awaiting", globals())
 
 T = TypeVar("T")
 

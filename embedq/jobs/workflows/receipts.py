@@ -16,7 +16,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from embedq.jobs.workflows import thread_outcomes
+from embedq.jobs.workflows import handovers, thread_outcomes
 from embedq.jobs.workflows.callers import (
     Caller,
     Callers,
@@ -26,17 +26,11 @@ from embedq.jobs.workflows.callers import (
 )
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.failures import Failure, related_errors
-from embedq.support.lazy_modules import lazy_module
+from embedq.support import awaiting
 from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
     from asyncio import Task
-
-    from embedq.jobs.workflows import handovers
-    from embedq.support import awaiting
-else:
-    handovers = lazy_module("embedq.jobs.workflows.handovers", globals())
-    awaiting = lazy_module("embedq.support.awaiting", globals())
 
 
 @dataclass(eq=False, slots=True)

@@ -7,15 +7,10 @@ import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from embedq.support import awaiting
 from embedq.support.imports import imported_module
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.support import awaiting
-else:
-    awaiting = lazy_module("embedq.support.awaiting", globals())
 
 
 def watch(owner: Any, on_read: Callable[[int], None]) -> None:  # noqa: ANN401

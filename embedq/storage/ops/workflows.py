@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 from operator import itemgetter
-from typing import TYPE_CHECKING
 from zlib import crc32
 
 import msgspec
@@ -30,12 +29,7 @@ from embedq.storage.read import (
 )
 from embedq.storage.read.workflows import StoredWaitKind, WaitRecord
 from embedq.storage.rows import SUSPENDED
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.support import stored_result
-else:
-    stored_result = lazy_module("embedq.support.stored_result", globals())
+from embedq.support import stored_result
 
 NO_OUTCOME = f"state=NULL,crc=0,result={EMPTY_BLOB}"
 _ADD_CHILDREN = replace(

@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 from zlib import crc32
 
 import msgspec
 
 from embedq.errors import InvalidPayload
 from embedq.message import ErrorInfo
+from embedq.storage import job_state_keys
 from embedq.storage.database import Connection
 from embedq.storage.dialect import joined, joined_blobs, json_list, least
 from embedq.storage.read import workflows
 from embedq.storage.read.workflows import WaitRecord
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.storage import job_state_keys
-else:
-    job_state_keys = lazy_module("embedq.storage.job_state_keys", globals())
 
 #: A "caught" error was followed by a sleep or by another task's wait. It is "handled" once the
 #: code that received it has started another step or wait, and "discarded" when it is reopened.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
 from embedq.envelope.ids import MessageIds
@@ -12,18 +12,18 @@ from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.read import job_logs, jobs, queries, ranges
+from embedq.storage.read import (
+    batches,
+    browse,
+    job_logs,
+    job_scan as job_scans,
+    jobs,
+    outbox,
+    queries,
+    ranges,
+    timeline,
+)
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.storage.read import batches, browse, job_scan as job_scans, outbox, timeline
-else:
-    batches = lazy_module("embedq.storage.read.batches", globals())
-    browse = lazy_module("embedq.storage.read.browse", globals())
-    job_scans = lazy_module("embedq.storage.read.job_scan", globals())
-    outbox = lazy_module("embedq.storage.read.outbox", globals())
-    timeline = lazy_module("embedq.storage.read.timeline", globals())
 
 P = ParamSpec("P")
 T = TypeVar("T")

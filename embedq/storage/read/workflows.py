@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 from zlib import crc32
 
 import msgspec
@@ -16,12 +16,7 @@ from embedq.message import ErrorInfo
 from embedq.storage.database import Connection
 from embedq.storage.dialect import SORTED_ID, among, indexed_by, joined_blobs, json_list, lookup
 from embedq.storage.rows import SUSPENDED
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.support import stored_result
-else:
-    stored_result = lazy_module("embedq.support.stored_result", globals())
+from embedq.support import stored_result
 
 WaitKind = Literal["gather", "signal", "sleep"]
 #: A "repeat" wait is opened when the job next reaches it. Unsuccessful children then run again.
