@@ -18,7 +18,7 @@ from embedq.node.failover import Failover, HostHandle
 from embedq.node.host import Host
 from embedq.node.kept_leases import KeptLeases, lingering_hosts
 from embedq.support.database_url import OUTAGE_REPORT_S
-from embedq.support.lazy_modules import DelayedLoader
+from embedq.support.preloading import DelayedLoader
 
 if TYPE_CHECKING:
     from embedq.ipc.client.engine import RemoteEngine

@@ -22,7 +22,7 @@ from embedq.node.kept_leases import KeptLeases, close_lingering_host
 from embedq.node.settings import NO_ENDPOINT, Durability, Settings
 from embedq.storage.disk import descriptors
 from embedq.support.fork import finish_before_fork
-from embedq.support.lazy_modules import DelayedLoader, load_lazy_modules
+from embedq.support.preloading import DelayedLoader, load_lazy_modules
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.

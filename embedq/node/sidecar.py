@@ -36,7 +36,7 @@ from embedq.platform.processes import has_parent_exited
 from embedq.platform.signals import HANGUP, leave_interrupts_to_parent
 from embedq.platform.standard_descriptors import reserve_standard_descriptors
 from embedq.support.database_url import hide_password
-from embedq.support.lazy_modules import load_runtime_modules
+from embedq.support.preloading import load_runtime_modules
 from embedq.telemetry.events import Events
 from embedq.telemetry.log_entries import LogEntry
 from embedq.version import __version__

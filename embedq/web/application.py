@@ -18,7 +18,7 @@ from starlette.types import Receive, Scope, Send
 from embedq import errors
 from embedq.access.view import reusing_connections
 from embedq.app.broker import Broker
-from embedq.support.lazy_modules import load_lazy_modules
+from embedq.support.preloading import load_lazy_modules
 from embedq.web import security
 from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import embedq
-from embedq.support import lazy_modules
+from embedq.support import preloading
 
 TIMEOUT_S = 60
 ONCE = embedq.RetryPolicy(max_attempts=1)
@@ -197,7 +197,7 @@ def work(host=None):
 
 def serve():
     """Be the host without starting the broker, like a web application that only enqueues."""
-    lazy_modules.LOAD_DELAY_S = 0
+    preloading.LOAD_DELAY_S = 0
     broker.wait_until_served()
     wait_until(lambda: all(each.name != "embedq-imports" for each in threading.enumerate()))
     record_imports()

@@ -45,8 +45,8 @@ PRODUCER = """
 import atexit, os, sys, time
 from embedq import Broker
 from embedq.node import host
-from embedq.support import lazy_modules
-host.SERVE_DELAY_S = lazy_modules.LOAD_DELAY_S = {delay}
+from embedq.support import preloading
+host.SERVE_DELAY_S = preloading.LOAD_DELAY_S = {delay}
 broker = Broker("q.db")
 
 @broker.job(name="work")
@@ -153,7 +153,7 @@ with node._delay._cond:  # Ends the current delay as its timeout would.
 wait_until(lambda: notices)
 list(map(os.close, files))
 wait_until(lambda: node.address)
-assert not lazy_modules._pending
+assert not preloading._pending
 {USE}
 """,
 }
@@ -170,7 +170,7 @@ def test_first_use_of_lazy_modules(tmp_path, name):
 @pytest.mark.parametrize("role", ["host", "client"])
 def test_producer_that_keeps_running_loads_the_lazy_modules(tmp_path, role):
     script = PRODUCER.format(delay=0.01) + (
-        "while lazy_modules._pending: time.sleep(0.01)\n"
+        "while preloading._pending: time.sleep(0.01)\n"
         "print('embedq.jobs.context' in sys.modules)"
     )
     with Broker(tmp_path / "q.db") as broker:

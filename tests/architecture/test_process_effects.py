@@ -23,7 +23,7 @@ application.main()
 
 # A broker imports these modules after a delay, so only a slow run would have their effects.
 if "embedq.app.broker" in sys.modules:
-    from embedq.support.lazy_modules import load_runtime_modules
+    from embedq.support.preloading import load_runtime_modules
     load_runtime_modules()
 
 # Some threads and the sidecar end shortly after stop() returns.
@@ -136,7 +136,7 @@ def main():
 ANY_BROKER = {
     "exit handler of embedq.app.broker": 1,
     "fork hook of embedq.support.fork": 1,
-    "fork hook of embedq.support.lazy_modules": 1,
+    "fork hook of embedq.support.preloading": 1,
     "fork hook of embedq.support.spawning": 1,
     "fork hook of embedq.workers.signal_handlers": 1,
 }

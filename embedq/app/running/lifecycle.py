@@ -26,8 +26,8 @@ from embedq.storage.disk.descriptors import restore_limit
 from embedq.support.database_url import is_postgres_url
 from embedq.support.fork import detect_fork
 from embedq.support.imports import imported_module
-from embedq.support.lazy_modules import load_runtime_modules
 from embedq.support.locks import LazyRLock
+from embedq.support.preloading import load_runtime_modules
 from embedq.workers.consumer.registry import Consumers
 from embedq.workers.hooks.hooks import PreserveError
 

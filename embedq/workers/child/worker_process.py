@@ -36,7 +36,7 @@ from embedq.platform.pipes import descriptor_of
 from embedq.platform.process_tree import SubprocessCleanup, descendants
 from embedq.platform.signals import CANCEL, KILL, leave_interrupts_to_parent, send_signal
 from embedq.support.database_url import hide_password
-from embedq.support.lazy_modules import load_runtime_modules
+from embedq.support.preloading import load_runtime_modules
 from embedq.support.printable import escape_controls
 from embedq.telemetry.command_output import flush_printed_lines, keep_loggers_enabled
 from embedq.telemetry.propagation import context_without

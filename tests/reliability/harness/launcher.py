@@ -168,7 +168,7 @@ def preload(modules: Sequence[str]) -> None:
     """Import modules once, instead of in each child that is forked afterwards."""
     for name in modules:
         importlib.import_module(name)
-    importlib.import_module("embedq.support.lazy_modules").load_lazy_modules()
+    importlib.import_module("embedq.support.preloading").load_lazy_modules()
     gc.freeze()  # a collection in a child would copy every page
 
 

@@ -13,8 +13,8 @@ import pytest
 
 import embedq
 from embedq.errors import UsageError
-from embedq.support import lazy_modules
-from embedq.support.lazy_modules import DelayedLoader, lazy_module, load_lazy_modules
+from embedq.support import preloading
+from embedq.support.preloading import DelayedLoader, lazy_module, load_lazy_modules
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -33,8 +33,8 @@ def app(tmp_path, monkeypatch):
     (tmp_path / "lazy_second.py").write_text("from lazy_first import value\n")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "lazy_app", app)
-    monkeypatch.setattr(lazy_modules, "_pending", {})
-    monkeypatch.setattr(lazy_modules, "_is_eager", False)
+    monkeypatch.setattr(preloading, "_pending", {})
+    monkeypatch.setattr(preloading, "_is_eager", False)
     app.first = lazy_module("lazy_first", vars(app))
     app.second = lazy_module("lazy_second", vars(app))
     yield app
@@ -98,7 +98,7 @@ def test_fork_waits_for_an_import_in_another_thread(app, monkeypatch):
     with ThreadPoolExecutor(1) as pool:
         result = pool.submit(lambda: app.first.value)
         assert importing.wait(TIMEOUT_S)
-        monkeypatch.setattr(lazy_modules, "detect_fork", forking.set)  # The hook calls it.
+        monkeypatch.setattr(preloading, "detect_fork", forking.set)  # The hook calls it.
         if (pid := os.fork()) == 0:
             os._exit(getattr(sys.modules["lazy_first"], "value", 0) and app.second.value)
         forking.set()
@@ -111,11 +111,11 @@ def test_long_running_process_has_no_placeholders(app):
     assert (app.first, app.second) == (sys.modules["lazy_first"], sys.modules["lazy_second"])
     del sys.modules["lazy_second"]
     assert lazy_module("lazy_second", {}) is sys.modules["lazy_second"]
-    assert not lazy_modules._pending
+    assert not preloading._pending
 
 
 def test_delayed_loader_retries_until_the_import_succeeds(app, monkeypatch):
-    monkeypatch.setattr(lazy_modules, "LOAD_DELAY_S", 0.001)
+    monkeypatch.setattr(preloading, "LOAD_DELAY_S", 0.001)
     fail_once(app, OSError)
     loader = DelayedLoader()
     loader.start()
@@ -124,7 +124,7 @@ def test_delayed_loader_retries_until_the_import_succeeds(app, monkeypatch):
 
 
 def test_stopped_loader_imports_nothing(app, monkeypatch):
-    monkeypatch.setattr(lazy_modules, "LOAD_DELAY_S", 3600)
+    monkeypatch.setattr(preloading, "LOAD_DELAY_S", 3600)
     loader = DelayedLoader()
     loader.start()
     loader.stop()
