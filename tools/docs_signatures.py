@@ -57,19 +57,26 @@ def type_text(annotation: object, names: Mapping[str, Any]) -> str:
 
 
 @cache
+def _imported(module_name: str, name: str) -> object:
+    """Return what `from module_name import name` binds, which can be a submodule."""
+    module = import_module(module_name)
+    return (
+        getattr(module, name) if hasattr(module, name) else import_module(f".{name}", module_name)
+    )
+
+
 def _names(module_name: str) -> Mapping[str, Any]:
     """Return a module's globals, and what it imports from embedq only for type checkers."""
     module = sys.modules[module_name]
     if not module_name.startswith("embedq"):
         return vars(module)
     imports = {
-        alias.name: getattr(import_module(node.module), alias.name)
+        alias.asname or alias.name: _imported(node.module, alias.name)
         for block in ast.parse(inspect.getsource(module)).body
         if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING"
         for node in block.body
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("embedq")
         for alias in node.names
-        if (alias.asname or alias.name) not in vars(module)  # a lazy module is among the globals
     }
     return imports | vars(module)
 

@@ -22,7 +22,7 @@ from embedq.node.kept_leases import KeptLeases, close_lingering_host
 from embedq.node.settings import NO_ENDPOINT, Durability, Settings
 from embedq.storage.disk import descriptors
 from embedq.support.fork import finish_before_fork
-from embedq.support.preloading import DelayedLoader, load_lazy_modules
+from embedq.support.preloading import DelayedLoader
 
 # The engine and the server are imported on demand: clients need neither, and the server loads
 # asyncio and ZeroMQ.
@@ -66,7 +66,6 @@ def open_server(
     """
     from embedq.ipc.host.server import Server  # noqa: PLC0415
 
-    load_lazy_modules()
     tcp = None if endpoint == NO_ENDPOINT else _tcp_config(endpoint, keys)
     engine = _open_engine(path, durability, limits, clock, redact, postpone=postpone)
     try:
@@ -180,7 +179,6 @@ class Host:
             from embedq.broker.engine import Engine  # noqa: PLC0415
             from embedq.storage import retained_memory  # noqa: PLC0415
 
-            load_lazy_modules()
             self.memory = retained_memory.RetainedMemoryStore()
             self.backend = Engine(self.memory, clock=clock, limits=limits)
             self.backend.maintenance.start()
@@ -238,7 +236,6 @@ class Host:
             # Two threads that import the same packages can see partly initialized modules.
             import embedq.ipc.host.server  # noqa: F401, PLC0415
 
-            load_lazy_modules()
             self._delay.set()
 
     def _start_server(self) -> None:
@@ -250,7 +247,6 @@ class Host:
                 if not (self._delay.is_set() or descriptors.are_free(_SERVER_DESCRIPTORS)):
                     self._postpone()
                     return
-                load_lazy_modules()
                 from embedq.ipc.host.server import Server  # noqa: PLC0415
 
                 self._server = Server(self.backend, self._path)

@@ -18,7 +18,7 @@ from starlette.types import Receive, Scope, Send
 from embedq import errors
 from embedq.access.view import reusing_connections
 from embedq.app.broker import Broker
-from embedq.support.preloading import load_lazy_modules
+from embedq.support.preloading import load_runtime_modules
 from embedq.web import security
 from embedq.web.api import PREFIX, JobApi
 from embedq.web.context import Context, SharedState
@@ -104,7 +104,7 @@ class Dashboard:
     def __init__(
         self, source: Source, policy: security.AccessPolicy, broker: Broker | None = None
     ) -> None:
-        load_lazy_modules()
+        load_runtime_modules()
         self._declarations = None if broker is None else Declarations(broker)
         self.shared = SharedState(source, policy)
         self._policy = policy

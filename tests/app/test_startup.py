@@ -153,14 +153,13 @@ with node._delay._cond:  # Ends the current delay as its timeout would.
 wait_until(lambda: notices)
 list(map(os.close, files))
 wait_until(lambda: node.address)
-assert not preloading._pending
 {USE}
 """,
 }
 
 
 @pytest.mark.parametrize("name", FIRST_USES)
-def test_first_use_of_lazy_modules(tmp_path, name):
+def test_first_use_of_a_feature_imports_its_modules(tmp_path, name):
     if "descriptors" in name and sys.platform == "win32":
         pytest.skip("only on POSIX")
     script = PRODUCER.format(delay=3600) + FIRST_USES[name]
@@ -168,9 +167,9 @@ def test_first_use_of_lazy_modules(tmp_path, name):
 
 
 @pytest.mark.parametrize("role", ["host", "client"])
-def test_producer_that_keeps_running_loads_the_lazy_modules(tmp_path, role):
+def test_producer_that_keeps_running_loads_the_runtime_modules(tmp_path, role):
     script = PRODUCER.format(delay=0.01) + (
-        "while preloading._pending: time.sleep(0.01)\n"
+        "while not preloading._has_runtime_modules: time.sleep(0.01)\n"
         "print('embedq.jobs.context' in sys.modules)"
     )
     with Broker(tmp_path / "q.db") as broker:

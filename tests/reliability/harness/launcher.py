@@ -43,7 +43,10 @@ BROKER_MODULES = (
     "embedq.ipc.host.router",
     "embedq.ipc.host.server",
     "embedq.jobs.registry",
+    "embedq.jobs.inspection.actions",
     "embedq.jobs.inspection.search",
+    "embedq.jobs.running.dispatch",
+    "embedq.jobs.running.enclosure",
     "embedq.workers.manager",
     "embedq.workers.pools.process_pool",
     "tomllib",
@@ -168,7 +171,6 @@ def preload(modules: Sequence[str]) -> None:
     """Import modules once, instead of in each child that is forked afterwards."""
     for name in modules:
         importlib.import_module(name)
-    importlib.import_module("embedq.support.preloading").load_lazy_modules()
     gc.freeze()  # a collection in a child would copy every page
 
 
