@@ -11,15 +11,12 @@ the variant, so that waiting calls do not occupy threads.
 
 from embedq.broker.admin.dashboard import DashboardAdmin
 from embedq.broker.admin.dead_letters import DeadLetterAdmin
-from embedq.broker.admin.job_declarations import JobDeclarationAdmin
 from embedq.broker.admin.jobs import JobAdmin
 from embedq.broker.admin.limits import LimitAdmin
 from embedq.broker.admin.messages import MessageAdmin
 from embedq.broker.admin.monitoring import MonitoringAdmin
 from embedq.broker.admin.outbox import OutboxAdmin
-from embedq.broker.admin.queues import GroupInfo, QueueAdmin, QueueInfo
 from embedq.broker.admin.quotas import QuotaAdmin
-from embedq.broker.admin.redaction import RedactionAdmin
 from embedq.broker.admin.scans import ScanAdmin
 from embedq.broker.admin.schedules import ScheduleAdmin
 from embedq.broker.admin.staging import StagingAdmin
@@ -28,6 +25,9 @@ from embedq.broker.admin.stored_data import StoredDataAdmin
 from embedq.broker.admin.streams import StreamAdmin
 from embedq.broker.admin.waiting import WaitingAdmin
 from embedq.broker.admin.workflows import WorkflowAdmin
+from embedq.broker.producer_admin.job_declarations import JobDeclarationAdmin
+from embedq.broker.producer_admin.queues import GroupInfo, QueueAdmin, QueueInfo
+from embedq.broker.producer_admin.redaction import RedactionAdmin
 
 __all__ = ["Admin", "GroupInfo", "QueueInfo"]
 

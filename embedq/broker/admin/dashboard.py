@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import StoreOnlyTask
+from embedq.broker.producer_admin.base import AdminBase
 from embedq.storage.ops import sign_outs
 
 

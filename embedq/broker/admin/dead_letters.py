@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, non_idempotent
 from embedq.broker.core import Progress
 from embedq.broker.dead_letters import (
     DeadLetterFilter,
@@ -13,6 +12,7 @@ from embedq.broker.dead_letters import (
 from embedq.broker.monitoring.stats import (
     ensure_exact_counts,
 )
+from embedq.broker.producer_admin.base import AdminBase, non_idempotent
 from embedq.broker.settlement import imported
 from embedq.storage.rows import DeadRow
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.jobs import blockers, result_waits, spark_writes, tasks as job_tasks, waiting
 from embedq.broker.jobs.run_now import run_now
+from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.storage.ops import SaveProgress
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.read import job_scan as job_scans, jobs as job_queries, reopening

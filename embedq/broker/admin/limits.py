@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.jobs import held_keys
 from embedq.broker.jobs.declarations import caller
 from embedq.broker.limits import declarations as declared_limits, keys as limit_keys
 from embedq.broker.limits.options import DeliveryLimit, QuotaValues, RateDelays
+from embedq.broker.producer_admin.base import AdminBase, recorded
 
 
 class LimitAdmin(AdminBase):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, non_idempotent, recorded
 from embedq.broker.claims import successors
 from embedq.broker.core import Progress, StoreOnlyTask
 from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.maintenance.expiry import set_expiry
 from embedq.broker.maintenance.purge import cancel_messages, purge_group, purge_queue
 from embedq.broker.monitoring import delivery_status as statuses
+from embedq.broker.producer_admin.base import AdminBase, non_idempotent, recorded
 from embedq.broker.settlement.settle import settle_by_seq
 from embedq.envelope.ids import SEQ_MAX
 from embedq.storage.ops.messages import ExtendDedupKeys, KeepLatestFileKeys

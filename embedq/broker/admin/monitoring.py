@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import Core
 from embedq.broker.monitoring import history, running as activity
 from embedq.broker.monitoring.consumer_metrics import ConsumerMetrics
@@ -18,6 +17,7 @@ from embedq.broker.monitoring.stats import (
     queue_stats,
 )
 from embedq.broker.monitoring.subscribers import Interest, SubscriberRegistry
+from embedq.broker.producer_admin.base import AdminBase
 from embedq.storage.read.history import JobTotals
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
-from embedq.broker.admin.job_declarations import register_job_queue
 from embedq.broker.core import StoreOnlyTask
+from embedq.broker.producer_admin.base import AdminBase
+from embedq.broker.producer_admin.job_declarations import register_job_queue
 from embedq.storage.read import jobs as job_queries, outbox as outbox_queries
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.limits import quota_changes, quota_status
 from embedq.broker.limits.options import QuotaValues
+from embedq.broker.producer_admin.base import AdminBase, recorded
 
 
 class QuotaAdmin(AdminBase):

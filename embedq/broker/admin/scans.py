@@ -7,8 +7,8 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from embedq.broker.admin.base import AdminBase, serialized
 from embedq.broker.core import Core
+from embedq.broker.producer_admin.base import AdminBase, serialized
 from embedq.broker.queues.offsets import (
     commit_offset,
     register_offset_group,

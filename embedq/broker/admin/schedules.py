@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import Core
 from embedq.broker.jobs import schedules
 from embedq.broker.jobs.bounds import UNBOUNDED, Bounds, with_bounds
 from embedq.broker.jobs.declarations import Declarations
+from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.jobs import (
     ScheduleDefinition,

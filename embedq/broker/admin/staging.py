@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
+from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.broker.puts.staging import (
     Published,
     batch_origin,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import StoreOnlyTask
 from embedq.broker.jobs import running_steps, tasks as job_tasks
+from embedq.broker.producer_admin.base import AdminBase
 from embedq.storage.ops import EndStep, Op, SaveStep, timeline as timeline_ops
 from embedq.storage.ops.jobs import SaveLateStep
 from embedq.storage.ops.journal import (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
 from embedq.broker.monitoring import counts_report
+from embedq.broker.producer_admin.base import AdminBase
 from embedq.storage.read import browse
 from embedq.storage.rows import DeadRow, DeliveryRow, Stored
 

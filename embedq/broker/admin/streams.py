@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from embedq.broker import streams
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import Core
 from embedq.broker.monitoring import streams as stream_status
+from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.storage.read import streams as stream_records
 from embedq.support.locks import new_lock
 

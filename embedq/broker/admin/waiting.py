@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
+from embedq.broker.producer_admin.base import AdminBase
 from embedq.broker.state import Waiter
 from embedq.broker.waiting.idle import IdleState, IdleWait, Target
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.jobs import batch_calls, signal_keys, suspension
+from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.broker.state import WaitingRun
 from embedq.storage.read import batches, workflows
 

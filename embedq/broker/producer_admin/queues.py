@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from embedq.broker.admin.base import AdminBase, non_idempotent, recorded
 from embedq.broker.core import Core, Progress
+from embedq.broker.producer_admin.base import AdminBase, non_idempotent, recorded
 from embedq.broker.queues import group_starts, queue_defaults
 from embedq.broker.queues.deletion import delete_queue
 from embedq.broker.queues.group_removal import remove_group

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase
 from embedq.broker.core import Core, StoreOnlyTask
 from embedq.broker.jobs.failure_handlers import StoredHandlers
+from embedq.broker.producer_admin.base import AdminBase
 from embedq.broker.queues import group_starts
 from embedq.broker.queues.registry import (
     mark_job_queue,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin.base import AdminBase, recorded
 from embedq.broker.core import StoreOnlyTask
+from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.broker.recovery.call_records import commit_recorded
 from embedq.storage.ops.redaction import AddRedactionRules, ClearRedactionRules
 

@@ -1,0 +1,16 @@
+"""The part of `Admin` that a producer needs: queues, declarations of jobs and redaction rules.
+
+It is a separate package so that a short script does not import the code of the other operations.
+The rules for RPC methods in `embedq.broker.admin` also apply here.
+"""
+
+from embedq.broker.producer_admin.job_declarations import JobDeclarationAdmin
+from embedq.broker.producer_admin.queues import QueueAdmin
+from embedq.broker.producer_admin.redaction import RedactionAdmin
+
+
+class ProducerAdmin(QueueAdmin, JobDeclarationAdmin, RedactionAdmin):
+    """The operations with which a process declares what it puts and enqueues.
+
+    An engine has this object in addition to its `Admin`, so these classes keep no state.
+    """
