@@ -24,7 +24,7 @@ class NamedProducer:
     def __init__(self, backend: Backend, name: str, queue: str | None = None) -> None:
         self._backend = backend
         self.queue = backend.declare(queue or find_job_queue(backend, name), {})
-        backend.admin.job_register(self.queue.name)
+        backend.producer_admin.job_register(self.queue.name)
 
     def put(self, bodies: Sequence[bytes], options: Any) -> list[Receipt]:  # noqa: ANN401
         """Commit calls. A full queue is an error, because there may be no worker."""

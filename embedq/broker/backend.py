@@ -21,6 +21,7 @@ from embedq.telemetry.events import Events
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
+    from embedq.broker.producer_admin import ProducerAdmin
 
 #: Whether a client's async requests wait for a host without a timeout. The next host recognizes a
 #: put that is still pending, but would store a repeated one again.
@@ -103,6 +104,10 @@ class Backend(Protocol):
     @property
     def admin(self) -> Admin:
         """The administrative operations."""
+
+    @property
+    def producer_admin(self) -> ProducerAdmin:
+        """The part of `admin` that a producer needs, which does not import the rest."""
 
     @property
     def local_engine(self) -> Core | None:

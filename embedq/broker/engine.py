@@ -67,6 +67,7 @@ from embedq.telemetry.events import Counts, Events
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
     from embedq.broker.aio import LoopWaiter
+    from embedq.broker.producer_admin import ProducerAdmin
     from embedq.storage.backup import BackupReport
     from embedq.storage.verify import Verifier
 
@@ -173,6 +174,13 @@ class Engine:
         from embedq.broker.admin import Admin  # noqa: PLC0415
 
         return Admin(self)
+
+    @cached_property
+    def producer_admin(self) -> ProducerAdmin:
+        """The part of `admin` that a producer needs."""
+        from embedq.broker.producer_admin import ProducerAdmin  # noqa: PLC0415
+
+        return ProducerAdmin(self)
 
     @property
     def redact(self) -> Redact | None:

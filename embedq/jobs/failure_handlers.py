@@ -112,9 +112,9 @@ class FailureHandlers:
         if declared != self._stored:  # the search is quadratic, and this runs every second
             new = [each for each in declared if each not in self._stored]
         if new:
-            backend.admin.job_save_failure_handlers(new, [] if is_worker else None)
+            backend.producer_admin.job_save_failure_handlers(new, [] if is_worker else None)
         if host != self._host and len(new) < len(declared):
-            backend.admin.job_save_failure_handlers(declared, None)
+            backend.producer_admin.job_save_failure_handlers(declared, None)
         if host != self._host:
             self._remove_after = backend.monotonic() + _RENEWAL_GRACE_S
         if is_worker and (new or self._dropped or (declared and host != self._host)):

@@ -65,7 +65,7 @@ class JobQueues:
         """Store parameter names, so that a search for `name=value` finds positional arguments."""
         parameters = {job.name: job.positional_names() for job in jobs}
         with suppress(StorageError):  # jobs also run without them
-            self._broker.backend.admin.job_save_signatures(parameters)
+            self._broker.backend.producer_admin.job_save_signatures(parameters)
 
     def store_failure_handlers(self) -> None:
         """Store the failure handlers that the host lacks."""
@@ -87,7 +87,7 @@ class JobQueues:
             self._broker.holder.job_queues.add(queue)
             if queue not in self._declared.queues:
                 self.other_queue(queue)
-            self._broker.backend.admin.job_register(queue)
+            self._broker.backend.producer_admin.job_register(queue)
             jobs += self._declared.by_queue.get(queue, {}).values()
         # Each of these calls examines all jobs, so they must stay outside the loop.
         self._broker.holder.store_redaction(self._broker.backend)

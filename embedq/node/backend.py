@@ -390,7 +390,7 @@ class BackendHolder:
     def _store_queue_defaults(self, backend: Backend) -> None:
         if defaults := queue_defaults_of(self.limits):
             try:
-                backend.admin.set_queue_defaults(defaults)
+                backend.producer_admin.set_queue_defaults(defaults)
             except StorageError as error:
                 logging.getLogger("embedq").warning("cannot store the queue defaults: %s", error)
 
@@ -426,7 +426,7 @@ class BackendHolder:
         stored = (backend.host_pid, rules) if rules else None
         if stored and stored != self._stored_rules:
             try:
-                backend.admin.redaction_add(rules)
+                backend.producer_admin.redaction_add(rules)
             except StorageError as error:  # Consumers must be able to start on a full disk.
                 logging.getLogger("embedq").warning("cannot store the redaction rules: %s", error)
             else:
@@ -497,7 +497,7 @@ class BackendHolder:
         if handle.policy.protocol_defaults:
             handle = backend.declare(name, {"protocol_defaults": False})
         if name in self.job_queues:
-            backend.admin.job_register(name)
+            backend.producer_admin.job_register(name)
         return handle
 
     def forget_queue(self, name: str, *, deleted: bool = False) -> None:
@@ -556,7 +556,7 @@ class BackendHolder:
         known = {each.name for each in handle.groups}
         if missing := [each for each in self._groups.get(name, ()) if each not in known]:
             for group in missing:
-                backend.admin.imply_group(name, group)
+                backend.producer_admin.imply_group(name, group)
             handle = backend.existing_queue(name)  # a client restores only the groups it knows
         return backend, handle
 

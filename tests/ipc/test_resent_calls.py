@@ -17,7 +17,7 @@ from embedq.broker.settlement.imported import Family, ImportedJob, ImportedLette
 from embedq.envelope.lifecycle import Reason
 from embedq.errors import StoreBusy
 from embedq.ipc import protocol
-from embedq.ipc.rpc import RECORDED_METHODS, method_specs
+from embedq.ipc.rpc import is_recorded, method_specs
 from embedq.message import Draft, ErrorInfo
 from embedq.storage.ops import decode_put_results
 from embedq.storage.read.batches import BATCH_JOB, BatchArguments, BatchBody
@@ -312,7 +312,7 @@ def test_every_method_is_classified_once():
     specs = method_specs()
     assert sorted(name for kind in kinds for name in kind) == sorted(specs)
     assert {name for name, spec in specs.items() if not spec.idempotent} == NEVER_RESENT
-    assert set(RECORDED) == RECORDED_METHODS
+    assert set(RECORDED) == set(filter(is_recorded, specs))
 
 
 def check_recorded(resender, method, prepare, reverse):

@@ -1,6 +1,7 @@
 """Administrative operations, which are also the host's RPC interface.
 
-Each module has one class with the methods of one subject, and `Admin` inherits from all of them.
+Each module has one class with the methods of one subject, and `Admin` inherits from all of them
+and from `ProducerAdmin`.
 
 Every public method of `Admin` is an RPC method. Method names and the order, types and defaults of
 parameters are part of the IPC protocol. Arguments and results must be serializable by msgspec.
@@ -25,24 +26,21 @@ from embedq.broker.admin.stored_data import StoredDataAdmin
 from embedq.broker.admin.streams import StreamAdmin
 from embedq.broker.admin.waiting import WaitingAdmin
 from embedq.broker.admin.workflows import WorkflowAdmin
-from embedq.broker.producer_admin.job_declarations import JobDeclarationAdmin
-from embedq.broker.producer_admin.queues import GroupInfo, QueueAdmin, QueueInfo
-from embedq.broker.producer_admin.redaction import RedactionAdmin
+from embedq.broker.producer_admin import ProducerAdmin
+from embedq.broker.producer_admin.queues import GroupInfo, QueueInfo
 
 __all__ = ["Admin", "GroupInfo", "QueueInfo"]
 
 
 class Admin(
-    QueueAdmin,
+    ProducerAdmin,
     LimitAdmin,
     QuotaAdmin,
     WaitingAdmin,
     MessageAdmin,
     MonitoringAdmin,
     DeadLetterAdmin,
-    RedactionAdmin,
     DashboardAdmin,
-    JobDeclarationAdmin,
     JobAdmin,
     StepAdmin,
     WorkflowAdmin,

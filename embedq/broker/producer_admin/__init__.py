@@ -12,5 +12,6 @@ from embedq.broker.producer_admin.redaction import RedactionAdmin
 class ProducerAdmin(QueueAdmin, JobDeclarationAdmin, RedactionAdmin):
     """The operations with which a process declares what it puts and enqueues.
 
-    An engine has this object in addition to its `Admin`, so these classes keep no state.
+    An engine has this object in addition to its `Admin`. Only `Admin` may renew or remove failure
+    handlers, because the object that does so remembers which workers have declared them.
     """

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import Final, cast
 from weakref import WeakSet
 
-from embedq.broker.admin import GroupInfo, QueueInfo
 from embedq.broker.claims.ready import Entry
+from embedq.broker.producer_admin.queues import GroupInfo, QueueInfo
 from embedq.broker.settlement.attempt_limits import AttemptLimits
 from embedq.broker.state import NO_TIMES, Lease
 from embedq.envelope.ids import MessageIds

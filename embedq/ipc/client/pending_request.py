@@ -9,7 +9,7 @@ from typing import Any
 from embedq.broker.backend import QueueHandle, waits_for_host
 from embedq.ipc import protocol
 from embedq.ipc.protocol import Request, Response
-from embedq.ipc.rpc import RECORDED_METHODS, OnProgress
+from embedq.ipc.rpc import OnProgress, is_recorded
 
 OnResponse = Callable[["PendingRequest"], object]
 
@@ -44,10 +44,8 @@ class PendingRequest:
     @property
     def may_be_stored(self) -> bool:
         """Whether a host may have committed it, so that the caller must not simply repeat it."""
-        is_recorded = (
-            isinstance(self.frame, protocol.Call) and self.frame.method in RECORDED_METHODS
-        )
-        return self.sent and (is_recorded or is_put(self.frame))
+        has_record = isinstance(self.frame, protocol.Call) and is_recorded(self.frame.method)
+        return self.sent and (has_record or is_put(self.frame))
 
     def __repr__(self) -> str:
         return f"<request {self.n}: {type(self.frame).__name__}>"

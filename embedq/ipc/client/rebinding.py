@@ -9,9 +9,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Container, Iterable
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from embedq.broker.admin import Admin, QueueInfo
+from embedq.broker.producer_admin.queues import QueueInfo
 from embedq.errors import (
     EmbedqError,
     JobNotFound,
@@ -22,6 +22,9 @@ from embedq.errors import (
 )
 from embedq.ipc.client.handles import RemoteQueue
 from embedq.ipc.rpc import method_specs
+
+if TYPE_CHECKING:
+    from embedq.broker.admin import Admin
 
 _log = logging.getLogger("embedq.ipc")
 

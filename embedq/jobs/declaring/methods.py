@@ -11,7 +11,6 @@ from types import MethodType
 from typing import Any, Self
 
 from embedq.errors import InvalidOption
-from embedq.jobs.declaring import owners
 from embedq.jobs.declaring.job import AnyJob, C, Job, P, R
 from embedq.jobs.running import direct_call
 
@@ -74,6 +73,8 @@ def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
     definition = _definition(job.function)
     if definition is job.function:
         return
+    from embedq.jobs.declaring import owners  # noqa: PLC0415  # only a method has an owner
+
     if previous is not None and _definition(previous.function) is definition:
         job.instances = previous.instances
     functions = [each.function for each in job.instances]

@@ -3,7 +3,7 @@
 import pytest
 
 from embedq import Broker, RetryPolicy, StoreBusy
-from embedq.broker.admin import Admin
+from embedq.broker.producer_admin import ProducerAdmin
 from embedq.storage.read.failure_handlers import failure_handlers
 from embedq.workers import manager
 from tests.polling import wait_until
@@ -137,7 +137,7 @@ def test_start_can_be_repeated_after_it_fails_midway(worker, monkeypatch):
 
 
 def test_registration_that_fails_midway_is_repeated(worker, monkeypatch):
-    register = Admin.job_register
+    register = ProducerAdmin.job_register
 
     def fail_last(self, queue):
         if queue == "c":
@@ -146,7 +146,7 @@ def test_registration_that_fails_midway_is_repeated(worker, monkeypatch):
 
     declare(worker, "c", 3)
     with monkeypatch.context() as patch:
-        patch.setattr(Admin, "job_register", fail_last)
+        patch.setattr(ProducerAdmin, "job_register", fail_last)
         worker.start()
         assert "c" not in worker.backend.admin.job_queues()
     worker.jobs.scheduler.run_due()

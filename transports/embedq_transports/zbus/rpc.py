@@ -122,7 +122,10 @@ class RpcHandler:
                 request.reply(200, f"OK, BIND URL (mq={mq})")
 
         broker.call(
-            broker.producer_admin.queues, request.on_success(on_queues), right="manage", queue=queue
+            broker.producer_admin.queues,
+            request.on_success(on_queues),
+            right="manage",
+            queue=queue,
         )
 
     def _publish(self, request: RequestContext, queue: str) -> None:
