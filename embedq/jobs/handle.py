@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from msgspec.structs import replace
 
 from embedq.broker.async_variant import async_variant
-from embedq.broker.redaction import redactor as redaction
 from embedq.clock import SystemClock, parse_duration
 from embedq.envelope.ids import MessageIds, is_outbox_id
 from embedq.errors import (
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from embedq.broker.backend import Backend
+    from embedq.broker.redaction import redactor as redaction
 
 R = TypeVar("R", covariant=True)  # noqa: PLC0105
 T = TypeVar("T")
@@ -631,6 +631,8 @@ def _is_exiting(backend: Backend) -> bool:
 
 def display_redactor(broker: JobBroker) -> redaction.Redactor:
     """Return a redactor for the broker's own settings and the rules in its database."""
+    from embedq.broker.redaction import redactor as redaction  # noqa: PLC0415
+
     holder = broker.holder
     view = holder.view
     rules = {*holder.redaction_rules(), *view.redaction_rules()}

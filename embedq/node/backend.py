@@ -14,7 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, ClassVar, TypeAlias, cast
 
-from embedq.access import host_view, observer as observers
+from embedq.access import host_view
 from embedq.access.location import Location, locate
 from embedq.broker.redaction.redaction import safe_redactor
 from embedq.clock import Clock
@@ -304,6 +304,8 @@ class BackendHolder:
 
         The `observer` is used until the application opens the broker.
         """
+        from embedq.access import observer as observers  # noqa: PLC0415
+
         if self.may_become_host:
             return observer.host(self.path)
         observer.close()

@@ -23,7 +23,6 @@ from embedq.limits import Limits
 from embedq.platform.shell import syntax_problem
 from embedq.policy import Duration
 from embedq.storage.disk.files import check_name
-from embedq.support import textfile
 from embedq.support.database_url import without_credentials
 from embedq.telemetry.log_levels import OFF, parse_log_level
 
@@ -150,6 +149,8 @@ def expand_home(path: str, label: str) -> str:
     portable = path.replace(os.sep, "/")
     if not (portable.startswith(("~", "$")) and _SHELL_PREFIX.match(portable)):
         return path
+    from embedq.support import textfile  # noqa: PLC0415
+
     expanded = str(textfile.expand_path(portable))
     if _SHELL_PREFIX.match(expanded.replace(os.sep, "/")):
         raise InvalidOption(
@@ -455,6 +456,8 @@ def _check_readable(folder: Path) -> None:
     """Raise InvalidOption if the nearest pyproject.toml was skipped for lack of permission."""
     for parent in (folder, *folder.parents):
         if os.path.isfile(path := parent / "pyproject.toml"):  # noqa: PTH113 - never raises
+            from embedq.support import textfile  # noqa: PLC0415
+
             textfile.read_text(path, "project file")
             return
 
@@ -473,6 +476,8 @@ def _find_pyproject(folder: Path) -> tuple[Path | None, Mapping[str, object]]:
         path = parent / "pyproject.toml"
         if not (os.access(path, os.R_OK) and path.is_file()):
             continue
+        from embedq.support import textfile  # noqa: PLC0415
+
         tools = textfile.parse_file(path, "project file", _parse_toml).get("tool", {})
         table = tools.get("embedq", {}) if isinstance(tools, dict) else None
         if not isinstance(table, dict):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from embedq.clock import Clock
 from embedq.envelope.ids import MessageIds
@@ -12,18 +12,11 @@ from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy
 from embedq.storage import statements as sql
 from embedq.storage.database import Connection
-from embedq.storage.read import (
-    batches,
-    browse,
-    job_logs,
-    job_scan as job_scans,
-    jobs,
-    outbox,
-    queries,
-    ranges,
-    timeline,
-)
+from embedq.storage.read import batches, job_logs, jobs, outbox, queries, ranges, timeline
 from embedq.storage.rows import DeadRow, DeliveryRow, GroupRow, QueueRow, Stored
+
+if TYPE_CHECKING:
+    from embedq.storage.read import browse, job_scan as job_scans
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -92,6 +85,8 @@ class DatabaseReader:
 
     def queue(self, name: str) -> StoredQueue:
         """Return a queue, or raise QueueNotFound."""
+        from embedq.storage.read import browse  # noqa: PLC0415
+
         found = self.read(browse.queue_by_name, name)
         if found is None:
             raise QueueNotFound(f"queue {short_repr(name)} does not exist", hint="")
@@ -174,6 +169,8 @@ class DatabaseReader:
         live_spans: job_scans.LiveSpans | None = None,
     ) -> job_scans.ScanResult:
         """Filter or count the next jobs. See `job_scan.scan`."""
+        from embedq.storage.read import job_scan as job_scans  # noqa: PLC0415
+
         return self.read_status(
             job_scans.scan,
             self.ids,
@@ -207,6 +204,8 @@ class DatabaseReader:
 
     def iter_messages(self, queue: int) -> Iterator[Stored]:
         """Yield the stored messages of a queue in put order."""
+        from embedq.storage.read import browse  # noqa: PLC0415
+
         last = self.read(browse.last_seq)
         query, size = ranges.MESSAGES_WITHIN, browse.PAGE_ROWS
         for low, high in self.read(ranges.stored_spans, queue, 0, last):
@@ -217,10 +216,14 @@ class DatabaseReader:
 
     def iter_dead_letters(self, queue: int) -> Iterator[DeadRow]:
         """Yield the dead letters of a queue, oldest first."""
+        from embedq.storage.read import browse  # noqa: PLC0415
+
         return map(DeadRow._make, self._paginate(sql.DEAD_LIST, queue, (0,), browse.LAST_DEAD))
 
     def iter_history(self, queue: int) -> Iterator[browse.HistoryRow]:
         """Yield the finished deliveries of a queue's stored messages."""
+        from embedq.storage.read import browse  # noqa: PLC0415
+
         rows = self._paginate(browse.HISTORY, queue, (0, 0, 0), browse.LAST_SEQ)
         return map(browse.HistoryRow._make, rows)
 
@@ -228,6 +231,8 @@ class DatabaseReader:
         self, statement: str, queue: int, after: tuple[int, ...], last_query: str
     ) -> Iterator[tuple[Any, ...]]:
         """Yield the rows of a statement whose leading columns are its sort key."""
+        from embedq.storage.read import browse  # noqa: PLC0415
+
         last = self.read(lambda db: db.execute(last_query).fetchone()[0]) or 0
         while page := self.read(browse.read_page, statement, queue, *after, browse.PAGE_ROWS):
             for row in page:
