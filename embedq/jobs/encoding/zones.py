@@ -6,7 +6,6 @@ import os
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from typing import Any, Final
-from zoneinfo import ZoneInfo
 
 #: An IANA key, or the seconds and name of a fixed offset. None means that JSON keeps everything.
 Zone = str | tuple[float, str | None] | None
@@ -20,6 +19,8 @@ def zone_of(value: datetime | time) -> Zone:
     zone = value.tzinfo
     if zone is None or zone is UTC:
         return None
+    from zoneinfo import ZoneInfo  # noqa: PLC0415  # slow to import
+
     if isinstance(zone, ZoneInfo):
         return zone.key or NO_KEY
     offset = None
@@ -40,6 +41,8 @@ def _key_of(zone: tzinfo) -> str:
         key = os.environ.get("TZ", "").lstrip(":") or os.path.realpath("/etc/localtime")
     if not isinstance(key, str):
         return NO_KEY
+    from zoneinfo import ZoneInfo  # noqa: PLC0415  # slow to import
+
     with suppress(KeyError, ValueError, OSError):
         return ZoneInfo(key.rpartition("zoneinfo/")[2]).key
     return NO_KEY
@@ -67,7 +70,9 @@ def in_zone(value: datetime | time, zone: Any, fold: int, offset_s: float) -> da
     return value.astimezone(target)  # the rules of the zone have changed
 
 
-def _load(key: str) -> ZoneInfo:
+def _load(key: str) -> tzinfo:
+    from zoneinfo import ZoneInfo  # noqa: PLC0415  # slow to import
+
     if key == NO_KEY:
         raise ValueError(
             "the tzinfo of a datetime or time has no IANA key; use a ZoneInfo or a fixed offset"
