@@ -81,7 +81,7 @@ class BatchProducer:
         """Declare a queue, and return a draft without a body for each set of options."""
         backend, handle = self._holder.open_for_put(queue)
         try:
-            backend.producer_admin.info(queue)
+            backend.admin.info(queue)
         except QueueNotFound:  # another broker has deleted it
             self._holder.forget_queue(queue)
             backend, handle = self._holder.open_for_put(queue)
