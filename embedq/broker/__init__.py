@@ -15,7 +15,7 @@ Terms used throughout the package:
 Modules by subject:
 
 - The engine and its state: `host`, `engine`, `core`, `state`, `batching`.
-- Interfaces for hosts and clients: `backend`, `admin`, `aio`, `async_variant`.
+- Interfaces for hosts and clients: `backend`, `admin`, `producer_admin`, `aio`, `async_variant`.
 - The life of a message, in order: `queues`, `puts`, `limits`, `claims`, `dispositions`,
   `settlement`, `dead_letters`, `maintenance`.
 - Crashes and resent calls: `recovery`.

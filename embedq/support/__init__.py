@@ -1,1 +1,1 @@
-"""Internal building blocks that do not depend on queues: text, sizes, locks and lazy imports."""
+"""Internal building blocks that do not depend on queues: text, sizes, locks and imports."""
