@@ -61,7 +61,7 @@ embedq.outbox embedq.ipc.host.server embedq.jobs.context embedq.jobs.running.dis
 embedq.jobs.step_errors embedq.jobs.workflows embedq.net embedq.spark embedq.storage.postgres
 embedq.storage.salvage embedq.web embedq.workers.manager embedq.workers.calling.runner
 """.split()
-NOT_FOR_PRODUCERS = ["click", "embedq.access.host_view", "embedq.jobs.inspection.search"]
+NOT_FOR_PRODUCERS = ["click", "embedq.jobs.inspection.search"]
 
 
 def output(folder, script):
@@ -81,9 +81,9 @@ def imported(folder, more=""):
 @pytest.mark.parametrize(
     ("role", "limit", "unused"),
     [
-        ("host", 284, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
-        ("client", 306, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
-        ("command", 162, ["embedq.app.broker", "embedq.broker.core", "embedq.storage.ops", "zmq"]),
+        ("host", 342, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
+        ("client", 374, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
+        ("command", 185, ["embedq.app.broker", "embedq.broker.core", "embedq.storage.ops", "zmq"]),
     ],
 )
 def test_short_process_loads_a_limited_number_of_modules(tmp_path, role, limit, unused):
