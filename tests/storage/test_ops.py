@@ -19,7 +19,7 @@ NOT_MODELLED = {ops.StartStep, ops.EndStep, ops.StopAwaiting, ops.DeleteFailures
 NOT_MODELLED |= {ops.AddRedactionRules, ops.ClearRedactionRules}
 #: It has no job signatures, which only searches read.
 NOT_MODELLED |= {ops.SaveJobSignatures}
-#: Workflows are tested in tests/workflows.
+#: Workflows are tested in tests/jobs/workflows.
 NOT_MODELLED |= {kind for kind in KINDS if kind.__module__ == ops.workflows.__name__}
 #: It has no history of queues and jobs, and no imported dead letters.
 NOT_MODELLED |= {ops.AddHistory, ops.AddDeadLetters}
