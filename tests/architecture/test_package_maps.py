@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from importlib import import_module
 
-PACKAGES = ["embedq.app", "embedq.broker", "embedq.storage", "embedq.workers"]
+PACKAGES = ["embedq.app", "embedq.broker", "embedq.jobs", "embedq.storage", "embedq.workers"]
 
 
 def map_errors(docstring, modules):
