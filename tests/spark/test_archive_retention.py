@@ -193,7 +193,7 @@ def test_expired_batches_do_not_accumulate(new_archive):
     assert dataset(folder).batches()[0].manifest.queues == ["orders"]
 
 
-@pytest.mark.parametrize("keep", [0, "90", -1, True, "3M"])
+@pytest.mark.parametrize("keep", [0, "0s", 30, 1.5, "90", -1, True, "3M"])
 def test_invalid_duration_removes_nothing(new_archive, keep):
     folder = new_archive()
     with pytest.raises(InvalidOption, match="keep must be"):

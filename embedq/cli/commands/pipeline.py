@@ -286,7 +286,7 @@ def compact(
     from embedq.spark.pipelines import compaction  # noqa: PLC0415
 
     if keep is not None:
-        compaction.check_keep(keep)  # requires a unit, so that 90 is not taken as seconds
+        compaction.check_keep(keep)  # before Spark starts
     with _spark_session(common, conf, quiet=quiet) as (spark, steps):
         label = "compacting: rows"
         steps(label)

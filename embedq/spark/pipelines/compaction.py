@@ -73,7 +73,7 @@ def compact(
     spark: SparkSession,
     folder: str | os.PathLike[str],
     *,
-    keep: str | float | timedelta | None = None,
+    keep: str | timedelta | None = None,
     progress: Callable[[int, int], None] | None = None,
 ) -> Compacted:
     """Merge consecutive small batches in each dataset of an archive, and delete the originals.
@@ -86,9 +86,9 @@ def compact(
     Args:
         spark: The session.
         folder: The path or URI of the archive. Spark Connect requires a plain path.
-        keep: Permanently remove the rows that are older than this duration, such as "90d". A
-            number is in seconds. The age of a row is that of its `ended_at`, `put_at` or
-            `died_at`, by dataset.
+        keep: Permanently remove the rows that are older than this duration, such as "90d". It
+            must have a unit. The age of a row is that of its `ended_at`, `put_at` or `died_at`,
+            by dataset.
         progress: Called after each commit with the numbers of written batches and rows so far.
 
     Returns:
@@ -140,12 +140,12 @@ def compact(
     return done
 
 
-def check_keep(keep: str | float | timedelta) -> int:
-    """Return `keep` in ms. Raises InvalidOption."""
-    if ms := to_ms(parse_duration(keep, "keep")):
+def check_keep(keep: object) -> int:
+    """Return `keep` in ms. Raises InvalidOption, also for a number, which could mean days."""
+    if isinstance(keep, str | timedelta) and (ms := to_ms(parse_duration(keep, "keep"))):
         return ms
     hint = 'use a duration such as "90d", or omit it to keep all rows'
-    raise invalid_value("keep", keep, "a positive duration", hint)
+    raise invalid_value("keep", keep, "a positive duration with a unit", hint)
 
 
 class _Group(NamedTuple):
