@@ -46,6 +46,8 @@ _UNKNOWN: Final = (UnknownMessage, StaleLease, QueueNotFound, GroupNotFound)
 #: The listener's size limit applies to publishes, not to deliveries.
 _ANY_BODY: Final = replace(WIRE_LIMITS, content_bytes=sys.maxsize)
 _RETRY_S: Final = 0.25
+#: Seconds between the checks for held messages that were settled in another process.
+_LEASE_CHECK_S: Final = 1.0
 #: The values of the `ttl` option, which controls the TTL package of a dispatch.
 TTLS: Final = ("auto", "always", "never")
 
@@ -80,6 +82,7 @@ class PhpmqSession(Session):
         self._pending_puts = PendingPuts(connection)
         self._waiting: deque[Event] = deque()
         self._is_waiting = self._has_ended = self._has_failed = False
+        self._is_check_scheduled = False
         # Whether the incomplete first message grew since the last check. None before any input.
         self._made_progress: bool | None = None
         # The original client needs each header in a single read.
@@ -261,6 +264,20 @@ class PhpmqSession(Session):
             expires = delivery.expires_at_ms
             ttl = seconds_left(None if expires is None else expires - self._broker.now_ms())
         self._send(Dispatch(queue, delivery.body, delivery.id.encode(), ttl))
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._connection.later(_LEASE_CHECK_S, self._free_lost_slots)
+
+    def _free_lost_slots(self) -> None:
+        """Free the slots of deliveries whose lease has ended, as the client may never ack them."""
+        for delivery in [each for each in self._broker.held if not each.lease.is_held]:
+            # A delivery of a replaced database stays, so that its ack cannot settle a new message
+            # that has the same id.
+            if delivery.lease.token:
+                delivery.release()
+        self._is_check_scheduled = bool(self._broker.held)
+        if self._is_check_scheduled:
+            self._connection.later(_LEASE_CHECK_S, self._free_lost_slots)
 
     def _send(self, message: Dispatch | Receipt) -> None:
         form = self._wire.form or Form()
