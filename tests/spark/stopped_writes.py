@@ -136,6 +136,7 @@ def check_cleanup(spark, folder):
         spark.sql("CREATE TABLE orders (id long) USING parquet")
         spark.sql("CREATE VIEW one AS SELECT 1 AS id")
         spark.catalog.setCurrentDatabase("fence")
+        spark.sql("ALTER TABLE fence.c RENAME TO fence.d")
         stop()
         assert is_refused(spark.sql, "DROP TABLE orders")  # its own one is in `scratch`
         rows.unpersist()
@@ -143,7 +144,7 @@ def check_cleanup(spark, folder):
         spark.sql("ALTER TABLE orders_new RENAME TO orders")
         for name in ("orders_old", "fence.a", "`b`", "IF EXISTS missing", "recent"):
             spark.sql(f"DROP TABLE {name}")
-        spark.sql("DROP TABLE IDENTIFIER(:name)", {"name": "c"})
+        spark.sql("DROP TABLE IDENTIFIER(:name)", {"name": "d"})
         spark.sql("DROP DATABASE scratch CASCADE")
         spark.sql("DROP DATABASE IF EXISTS scratch CASCADE")
 
@@ -176,6 +177,7 @@ def check_swaps_during_cancellation(spark, folder):
             for number in range(5):
                 spark.sql(f"CREATE TABLE new{number} (id long) USING parquet")
         assert tags == [1] * 5  # the inference of a schema must be cancellable
+        spark.sql("ALTER TABLE first RENAME TO orders")
         stop()
         with ThreadPoolExecutor(1) as pool:
             swapped = pool.submit(swap)
@@ -183,7 +185,7 @@ def check_swaps_during_cancellation(spark, folder):
         swapped.result()
 
     with database(spark):
-        spark.sql("CREATE TABLE orders (id long) USING parquet")
+        spark.sql("CREATE TABLE first (id long) USING parquet")
         in_call(spark, folder, call)
         assert [row.tableName for row in spark.sql("SHOW TABLES").collect()] == ["orders"]
 

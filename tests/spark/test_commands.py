@@ -32,7 +32,6 @@ STATEMENTS = {
     Effect.NONE: [
         "CREATE TABLE t USING parquet LOCATION 'new'",
         "CREATE TABLE t (a int, b int GENERATED ALWAYS AS (a + 1)) STORED AS parquet",
-        "ALTER TABLE a RENAME TO b",
     ],
     Effect.APPEND: [
         "INSERT INTO t SELECT replace(a, 'b') FROM u",
@@ -62,6 +61,7 @@ STATEMENTS = {
         "BEGIN SELECT 1; DROP TABLE t; END",
         "CALL system.rollback_to_snapshot('t', 1)",
     ],
+    Effect.RENAME_TABLE: ["ALTER TABLE a RENAME TO b"],
     Effect.DROP_TABLE: ["DROP TABLE IF EXISTS t PURGE"],
     Effect.DROP_DATABASE: ["DROP SCHEMA s CASCADE"],
     Effect.USE: ["USE s", "SET CATALOG c"],
@@ -125,7 +125,7 @@ def test_write_has_a_mode_only_if_all_its_targets_are_known(text, write):
 
 def test_renamed_table_stays_in_its_database():
     command = classify_sql("ALTER TABLE s.a RENAME TO b")
-    assert command == Command(Effect.NONE, creates=("s", "b"), removes=("s", "a"))
+    assert command == Command(Effect.RENAME_TABLE, creates=("s", "b"), removes=("s", "a"))
 
 
 def test_connect_of_spark_3_5_has_the_statement_in_another_field():

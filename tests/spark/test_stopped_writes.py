@@ -55,6 +55,21 @@ def test_stopped_call_finishes_a_swap_and_drops_its_own_tables(spark, tmp_path):
     stopped_writes.check_cleanup(spark, tmp_path)
 
 
+def test_stopped_call_begins_no_swap(spark, tmp_path):
+    def call(stop):
+        spark.sql("CREATE TABLE own (id long) USING parquet")
+        spark.sql("DROP TABLE dropped")
+        stop()
+        spark.sql("ALTER TABLE own RENAME TO fresh")
+        spark.sql("ALTER TABLE staging RENAME TO dropped")
+        return is_refused(spark.sql, "ALTER TABLE live RENAME TO old")
+
+    with database(spark):
+        for name in ("live", "staging", "dropped"):
+            spark.sql(f"CREATE TABLE {name} (id long) USING parquet")
+        assert in_call(spark, tmp_path, call)
+
+
 def test_write_is_refused_if_its_mode_cannot_be_read(spark, tmp_path, table, monkeypatch):
     from py4j.protocol import Py4JError
 

@@ -24,7 +24,7 @@ from embedq.spark.consumers.writes import Write, call_jvm
 class Effect(Enum):
     """What a command does to stored data."""
 
-    #: Changes no rows. It can still define or rename a table.
+    #: Changes no rows. It can still define a table.
     NONE = auto()
     #: Returns a writer in the JVM for the table `creates`.
     PREPARE = auto()
@@ -34,6 +34,7 @@ class Effect(Enum):
     APPEND = auto()
     #: Can replace or delete rows.
     REPLACE = auto()
+    RENAME_TABLE = auto()
     DROP_TABLE = auto()
     DROP_DATABASE = auto()
 
@@ -72,7 +73,7 @@ _STATEMENTS: Final = {
     rf"(create or )?replace table (?P<creates>{NAME})?": Effect.REPLACE,
     rf"{_CREATE}.* (select|as (\( )*(values|table|from|\$))( |$)": Effect.APPEND,
     _CREATE: Effect.NONE,
-    rf"alter table (?P<removes>{NAME}) rename to (?P<creates>{NAME})": Effect.NONE,
+    rf"alter table (?P<removes>{NAME}) rename to (?P<creates>{NAME})": Effect.RENAME_TABLE,
     r"alter table .* (drop|replace) (if exists )?(partition|columns?)\b": Effect.REPLACE,
     rf"drop table (if exists )?(?P<removes>{NAME})?": Effect.DROP_TABLE,
     rf"drop (database|schema|namespace) (if exists )?(?P<removes>{NAME})?": Effect.DROP_DATABASE,

@@ -59,6 +59,9 @@ class WriteFence:
         #: The keys of the tables that the call has dropped or deleted rows from. The value is the
         #: monotonic time until which it may begin to fill one despite a stop.
         self._emptied: dict[str, float] = {}
+        #: Whether the call has renamed a table before its stop. It can then be in the middle of a
+        #: swap, which must finish, because a table would otherwise be missing.
+        self._has_begun_swap = False
         #: The table of each result of `writeTo()`, by its id in the JVM.
         self._writer_tables: dict[str, Name] = {}
 
@@ -97,6 +100,9 @@ class WriteFence:
         """
         if command.effect is Effect.USE:
             self._qualify_own_tables(session)
+        elif command.effect is Effect.RENAME_TABLE:
+            if not self._has_begun_swap and not self._check(command, session):
+                self._has_begun_swap = True
         elif (write := _describe(command, table)) is not None:
             return self._begin_write(command, write, session, stack)
         elif command.effect is not Effect.NONE:
@@ -167,11 +173,19 @@ class WriteFence:
             effect = command.exact_effect()
         if effect is Effect.APPEND:
             return sys.exception() is not None  # such as an audit row in an `except` block
+        if effect is Effect.RENAME_TABLE:
+            return self._may_rename_table(session, command.removes, command.creates)
         if effect is Effect.DROP_TABLE and command.removes:
             return self._may_drop_table(session, command.removes)
         if effect is Effect.DROP_DATABASE and command.removes:
             return self._may_drop_database(session, command.removes)
         return effect is Effect.NONE
+
+    def _may_rename_table(self, session: SparkSession, table: Name, new_name: Name) -> bool:
+        """Return whether a rename refills a dropped table, or moves none of another attempt."""
+        if new_name and self._may_refill([_table_key(session, new_name)]):
+            return True
+        return bool(table) and self._may_drop_table(session, table)
 
     def _may_drop_table(self, session: SparkSession, table: Name) -> bool:
         if self._own_names(session, table) or _is_missing(session, table):
