@@ -18,7 +18,7 @@ from contextlib import (
 )
 from contextvars import ContextVar, copy_context
 from functools import partial
-from types import FrameType, FunctionType, TracebackType
+from types import CoroutineType, FrameType, FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -267,8 +267,16 @@ class Hooks:
             run_sync(partial(self._call_hook, hook))
 
     def _call_hook(self, hook: Hook) -> None:
+        value = None
         with PreserveError(self._calling()), self._application_context():
-            hook()
+            value = hook()
+        if isinstance(value, CoroutineType):  # Unlike a task, it does not run by itself.
+            value.close()  # Avoids a "never awaited" warning later.
+            raise TypeError(
+                f"the hook {_name_of(hook)} returned a coroutine that was never awaited: declare "
+                "the hook and its decorators with async def, or use functools.partial instead of "
+                "a lambda"
+            )
 
     async def _await_hook(self, hook: Hook) -> None:
         import asyncio  # noqa: PLC0415 - only async hooks load it

@@ -295,3 +295,36 @@ def test_stop_hook_sees_a_later_value_of_its_caller():
 
     asyncio.run(main())
     assert seen == ["second"]
+
+
+def test_def_start_hook_that_returns_a_coroutine_fails_the_start():
+    broker = Broker(":memory:")
+    broker.on_worker_start(lambda: asyncio.sleep(0))
+    try:
+        with pytest.raises(TypeError, match=r"<lambda>.* returned a coroutine.*async def"):
+            broker.start()
+    finally:
+        broker.stop()
+
+
+def test_def_stop_hook_that_returns_a_coroutine_is_logged(caplog):
+    broker = Broker(":memory:")
+    broker.on_worker_stop(lambda: asyncio.sleep(0))
+    with broker:
+        pass
+    assert "returned a coroutine" in caplog.text
+
+
+def test_def_start_hook_may_return_a_task():
+    async def main():
+        broker, tasks = Broker(":memory:"), []
+
+        @broker.on_worker_start
+        def start():
+            tasks.append(asyncio.create_task(asyncio.sleep(0, "done")))
+            return tasks[0]
+
+        async with broker:
+            return await tasks[0]
+
+    assert asyncio.run(main()) == "done"
