@@ -291,44 +291,71 @@ class Hooks:
 
     def call(self, handler: Callable[..., object], *arguments: object) -> object:
         """Call a `def` handler inside the synchronous `around_handler` hooks."""
-        result: list[object] = [None]  # remains None if a hook suppresses the handler's exception
-        _call_inside(self.around, partial(handler, *arguments), result)
-        return result[0]
+        call = _HandlerCall(partial(handler, *arguments))
+        _call_inside(self.around, call)
+        return call.result
 
     async def acall(self, handler: Callable[..., Any], *arguments: object) -> object:
         """Await an `async def` handler inside all `around_handler` hooks."""
-        result: list[object] = [None]
-        await _await_inside(self.around, partial(handler, *arguments), result)
-        return result[0]
+        call = _HandlerCall(partial(handler, *arguments))
+        await _await_inside(self.around, call)
+        return call.result
 
 
-def _call_inside(hooks: tuple[Hook, ...], handler: Hook, result: list[object]) -> None:
+class _HandlerCall(msgspec.Struct):
+    """The progress of one call through the `around_handler` hooks."""
+
+    handler: Hook
+    has_started: bool = False
+    #: Remains None if a hook suppresses the handler's exception.
+    result: object = None
+    #: The exception of a hook that has prevented the start. No outer hook can suppress it.
+    start_error: BaseException | None = None
+
+
+def _call_inside(hooks: tuple[Hook, ...], call: _HandlerCall) -> None:
     """Nest the hooks by recursion, because `ExitStack` fails if one raises a frozen error."""
     if not hooks:
-        result[0] = handler()
+        call.has_started = True
+        call.result = call.handler()
         return
-    manager = hooks[0]()
-    if hasattr(manager, "__enter__"):
-        manager = PreserveError(manager)
-    elif hasattr(manager, "__aenter__"):
-        manager = nullcontext()
-    with manager:
-        _call_inside(hooks[1:], handler, result)
+    try:
+        manager = hooks[0]()
+        if hasattr(manager, "__enter__"):
+            manager = PreserveError(manager)
+        elif hasattr(manager, "__aenter__"):
+            manager = nullcontext()
+        with manager:
+            _call_inside(hooks[1:], call)
+    except BaseException as error:
+        if not call.has_started:
+            call.start_error = error
+        raise
+    if call.start_error is not None:
+        raise call.start_error
 
 
-async def _await_inside(hooks: tuple[Hook, ...], handler: Hook, result: list[object]) -> None:
+async def _await_inside(hooks: tuple[Hook, ...], call: _HandlerCall) -> None:
     if not hooks:
-        result[0] = await handler()
+        call.has_started = True
+        call.result = await call.handler()
         return
-    manager = hooks[0]()
-    if hasattr(manager, "__aenter__"):
-        async with PreserveError(manager):
-            await _await_inside(hooks[1:], handler, result)
-        return
-    if hasattr(manager, "__enter__"):  # otherwise `with` raises TypeError
-        manager = PreserveError(manager)
-    with manager:
-        await _await_inside(hooks[1:], handler, result)
+    try:
+        manager = hooks[0]()
+        if hasattr(manager, "__aenter__"):
+            async with PreserveError(manager):
+                await _await_inside(hooks[1:], call)
+        else:
+            if hasattr(manager, "__enter__"):  # otherwise `with` raises TypeError
+                manager = PreserveError(manager)
+            with manager:
+                await _await_inside(hooks[1:], call)
+    except BaseException as error:
+        if not call.has_started:
+            call.start_error = error
+        raise
+    if call.start_error is not None:
+        raise call.start_error
 
 
 @contextmanager

@@ -268,6 +268,27 @@ def test_hook_that_suppresses_errors_does_not_drop_the_call_of_an_unknown_job(ap
     assert handle.result() == 7
 
 
+def fail_to_connect():
+    raise OSError("database is down")
+    yield
+
+
+async def async_suppress_all():
+    with suppress(Exception):
+        yield
+
+
+@pytest.mark.parametrize(
+    ("function", "hook"),
+    [(charge, suppress_all), (async_charge, suppress_all), (async_charge, async_suppress_all)],
+)
+def test_hook_cannot_make_a_call_succeed_that_an_inner_hook_has_prevented(app, function, hook):
+    app.around_handler(hook)
+    app.around_handler(fail_to_connect)
+    with pytest.raises(JobFailed, match="database is down"):
+        app.job(function, name="charge", retry=ONCE).enqueue("exact").result()
+
+
 @pytest.mark.parametrize("function", [charge, async_charge])
 def test_hook_cannot_make_a_call_with_invalid_arguments_succeed(app, function):
     app.around_handler(suppress_all)
