@@ -1,4 +1,4 @@
-"""The consumer processes of a Django test never use the project's real databases."""
+"""The consumer processes of a Django test never use the project's real databases or email."""
 
 import sqlite3
 import sys
@@ -36,15 +36,19 @@ DATABASES = {
 DATABASES["default"]["NAME"] = os.environ.get("SHOP_DATABASE", "real.db")
 INSTALLED_APPS = ["shop", "embedq.contrib.django"]
 EMBEDQ = {"PATH": "q.db", "DURABILITY": "normal"}
+EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
+EMAIL_FILE_PATH = "sent"
 """,
     "shop/__init__.py": "",
     "shop/tasks.py": """
 import os
 from django.core.exceptions import ImproperlyConfigured
+from django.core.mail import send_mail
 from django.db import connections
 from embedq.contrib.django import broker
 
 def files():
+    assert send_mail("subject", "text", "shop@example.com", ["ann@example.com"]) == 1
     found = {}
     for alias in connections:
         try:
@@ -74,6 +78,7 @@ class Base(TransactionTestCase):
             self.assertEqual(files[alias], connections[alias].settings_dict["NAME"])
         self.assertIn("is in memory", files["memory"])
         self.assertIn("had no test database", files["unused"])
+        self.assertFalse(os.path.exists("sent"), "the job has used the real email backend")
 
 class Pool(Base):
     def test(self):

@@ -18,7 +18,7 @@ from embedq.node.runtime import django_test_directory
 from embedq.node.settings import TEST_DIRECTORY
 from embedq.support.imports import imported_module, is_importing
 from embedq.workers.child.worker_context import is_worker
-from embedq.workers.integrations import django_databases
+from embedq.workers.integrations import django_databases, django_email
 
 _log = logging.getLogger("embedq")
 
@@ -37,13 +37,14 @@ def install_hooks(broker: Broker) -> None:
     broker.consumers.hooks.worker_setup.append(f"{__name__}:setup")
     broker.around_handler(ConnectionCleanup)
     broker.on_worker_start(_warn_in_reloader)
-    broker.on_worker_start(_use_test_databases)
+    broker.on_worker_start(_use_test_environment)
 
 
-def _use_test_databases() -> None:
-    """Use a test's databases in a subprocess that consumes its queues, such as `runconsumers`."""
-    if directory := os.environ.get(TEST_DIRECTORY):
-        django_databases.use_saved(directory)
+def _use_test_environment() -> None:
+    """Isolate a subprocess that consumes the queues of a test, such as `runconsumers`."""
+    directory = os.environ.get(TEST_DIRECTORY)
+    if directory and django_databases.use_saved(directory):
+        django_email.use_in_memory_backend()
 
 
 def start(broker: Broker | None = None) -> None:

@@ -61,7 +61,7 @@ from embedq.workers.child.worker_loop import WorkerLoop
 from embedq.workers.claiming.claims import Claimer
 from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.consumer.spec import ConsumerSpec
-from embedq.workers.integrations import django_urls
+from embedq.workers.integrations import django_email, django_urls
 from embedq.workers.outcomes import gives_up_on_timeout
 from embedq.workers.pools.worker_status import (
     OUTDATED,
@@ -144,6 +144,8 @@ class Worker:
         load_runtime_modules(can_host=False)  # A handler's timeout must not include this time.
         self._hooks = consumers.hooks
         load_hooks(self._hooks, config.hooks, config.main)
+        if config.test_databases:  # A Django test has started this process.
+            django_email.use_in_memory_backend()
         if config.urlconf is not None:
             django_urls.import_urlconf(config.urlconf, consumers)
         consumers.set_path(config.path, config.key_file)  # A factory may have changed it.

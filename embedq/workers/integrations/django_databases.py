@@ -166,8 +166,10 @@ def save(directory: str | os.PathLike[str]) -> None:
         replace_file(draft, Path(directory, _FILE_NAME))
 
 
-def use_saved(directory: str) -> None:
-    """Apply what `save` has written, unless this is the test process."""
+def use_saved(directory: str) -> bool:
+    """Apply what `save` has written, and return whether this is a subprocess of a Django test."""
     file = Path(directory, _FILE_NAME)
-    if not is_test_process() and file.exists():
-        use(msgspec.json.decode(file.read_bytes(), type=Databases), only_real=True)
+    if is_test_process() or not file.exists():
+        return False
+    use(msgspec.json.decode(file.read_bytes(), type=Databases), only_real=True)
+    return True
