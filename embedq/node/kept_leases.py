@@ -1,4 +1,4 @@
-"""Keeps the leases, and thereby the keys, of timed-out calls that outlast their broker's stop.
+"""Keeps the leases, and thereby the keys, of abandoned calls that outlast their broker's stop.
 
 A client stays connected until they have returned. A host leaves them to the next host.
 """

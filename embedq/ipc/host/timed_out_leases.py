@@ -1,4 +1,4 @@
-"""Passes the leases of a timed-out call from a host that closes to the hosts that follow it.
+"""Passes the leases of an abandoned call from a host that closes to the hosts that follow it.
 
 The closing host writes the call's outcomes to a file, and its process locks an empty progress
 table of the same name while the call runs. Each later host keeps the leases until that table is
@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from embedq.broker.claims.leases import RecoveredLeases
+from embedq.broker.dispositions import Released
 from embedq.broker.engine import Engine
 from embedq.broker.recovery.lease_recovery import PresentedLease, ReissueTask
 from embedq.broker.settlement.settle import SettlePairs
@@ -91,8 +92,9 @@ def _reissue(engine: Engine, outcomes: _Outcomes) -> SettlePairs:
             lease.times = wires[position].times
             pairs.append((lease, disposition_from_wire(wires[position])))
     with engine.writer.entry, engine.writer.lock:
-        for lease, _ in pairs:
-            lease.group.timed_out |= {lease}
+        for lease, disposition in pairs:
+            if not isinstance(disposition, Released):  # A drain has abandoned that call.
+                lease.group.timed_out |= {lease}
     return pairs
 
 

@@ -186,7 +186,7 @@ def _with_earlier_runs(waits: Waits, started_ms: int, seconds: float) -> tuple[i
 
 
 async def _run_on_thread(run: Callable[[], object], delivery: Delivery[bytes]) -> object:
-    """Await a `def` job. After a timeout, the task lasts as long as the thread, as its keys do."""
+    """Await a `def` job. A cancelled task that must keep its keys lasts as long as the thread."""
     import asyncio  # noqa: PLC0415  # lazy import
 
     loop, has_started, has_returned = asyncio.get_running_loop(), Event(), asyncio.Event()
@@ -205,7 +205,9 @@ async def _run_on_thread(run: Callable[[], object], delivery: Delivery[bytes]) -
     try:
         return await asyncio.to_thread(run_and_notify)
     except asyncio.CancelledError:
-        if delivery.cancelled.requested == "timeout" and has_started.is_set():
+        reason = delivery.cancelled.requested
+        keeps_keys = reason == "timeout" or (reason == "drain" and delivery.lease.key is not None)
+        if keeps_keys and has_started.is_set():
             while not has_returned.is_set():
                 with suppress(asyncio.CancelledError):
                     await has_returned.wait()

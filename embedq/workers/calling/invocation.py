@@ -28,7 +28,7 @@ class PoolSlots(Protocol):
         """Wait until a handler has a slot again."""
 
 
-#: Receives the outcomes of a timed-out call that outlasts a drain, and a test of whether the call
+#: Receives the outcomes of an abandoned call that outlasts a drain, and a test of whether the call
 #: still runs. Returns whether it will commit them.
 KeepCall = Callable[[Settlements, Callable[[], bool]], bool]
 

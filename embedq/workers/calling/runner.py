@@ -101,7 +101,7 @@ class Runner:
         self.per_key_warning = new_lock()
         #: One item for each call of `record_commit`: the number of messages that it released.
         self.commits: list[int] = []
-        #: The leases of timed-out calls that the drain has deliberately left unsettled.
+        #: The leases of abandoned calls that the drain has deliberately left unsettled.
         self.kept_leases: set[Lease] = set()
         #: See `ConsumerManager.keep_call`.
         self.keep_call = keep_call

@@ -3,6 +3,9 @@
 Committing the failure would free the call's ordering, concurrency and unique keys, and make its
 retry due. A message with such a key therefore stays leased until the thread or task returns. The
 lease also gives it the usual recovery: it survives a failover, and ends with its process.
+
+A call that a drain abandons keeps its ordering keys in the same way. Only the host knows the other
+kinds of keys, and the release of a message must not wait for a request to the host.
 """
 
 from __future__ import annotations
@@ -16,11 +19,18 @@ from typing import Final
 
 from embedq.errors import EmbedqError, GroupNotFound, QueueNotFound
 from embedq.support.locks import new_lock
-from embedq.workers.calling.invocation import Invocation, Settlements
-from embedq.workers.calling.runner import Runner
+from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
+from embedq.workers.calling.runner import Runner, count_released
 
 #: Seconds between the reports of one call. A new host knows nothing of the earlier ones.
 _REPORT_INTERVAL_S: Final = 2.0
+
+
+def may_keep_keys(cancel_reason: CancelReason, settlements: Settlements) -> bool:
+    """Return whether the outcomes of an abandoned call belong in a `TimedOutCall`."""
+    if cancel_reason == "drain":
+        return any(lease.key is not None for lease, _ in settlements)
+    return cancel_reason == "timeout" and bool(settlements)
 
 
 class TimedOutCall:
@@ -29,6 +39,7 @@ class TimedOutCall:
     def __init__(
         self,
         invocation: Invocation,
+        cancel_reason: CancelReason,
         settlements: Settlements,
         commit: Callable[[Settlements], object],
         is_running: Callable[[], bool],
@@ -41,6 +52,9 @@ class TimedOutCall:
         self._keyed = {lease.seq for lease, _ in settlements}
         self._commit = commit
         self._report_at = -math.inf
+        if cancel_reason != "timeout":  # There is no timeout to report.
+            self._keyed = {lease.seq for lease, _ in settlements if lease.key is not None}
+            self._report_at = math.inf
         self._lock = new_lock()
 
     def report(self, runner: Runner, now: float, on_answer: Callable[[], object]) -> None:
@@ -87,7 +101,7 @@ class TimedOutCall:
                 self.pending = [pair for pair in self.pending if pair[0].seq in kept]
 
     def hand_over(self, runner: Runner) -> int:
-        """Let the call keep its keys after a drain. Return the number of messages that do."""
+        """Let the call keep its keys after a drain. Return how many messages have finished."""
         if self._report_at == -math.inf:  # The drain has just abandoned the call.
             self._request(runner, math.inf, bool)
         with self._lock:
@@ -99,4 +113,4 @@ class TimedOutCall:
         runner.kept_leases.update(lease for lease, _ in kept)
         now, invocation = perf_counter(), self._invocation
         runner.attempt_log.record(invocation, kept, now - (invocation.began or now))
-        return len(kept)
+        return len(kept) - count_released(kept)

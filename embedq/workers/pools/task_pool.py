@@ -26,7 +26,7 @@ from embedq.support.executors import add_fallback_executor
 from embedq.telemetry.propagation import context_without
 from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.calling.runner import Runner, count_released
-from embedq.workers.calling.timed_out_calls import TimedOutCall
+from embedq.workers.calling.timed_out_calls import TimedOutCall, may_keep_keys
 from embedq.workers.calling.timeout_monitor import Notifier
 from embedq.workers.claiming.claims import Backoff
 from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher, split_releases
@@ -432,8 +432,8 @@ class TaskPool(LocalPool):
         self._add_stuck(invocation)
         settlements = self.runner.abandoned(invocation, cancel_reason)
         self.runner.report_stuck(invocation, self._probe.thread.name)
-        if cancel_reason == "timeout" and settlements:
-            self._defer(invocation, task, settlements)
+        if may_keep_keys(cancel_reason, settlements):
+            self._defer(invocation, task, cancel_reason, settlements)
             self._waiting.pop(invocation, None)
             self._assign_slots()
             if not self.closed:  # Otherwise the monitor or the drain's hand-over reports it.
@@ -443,11 +443,17 @@ class TaskPool(LocalPool):
             self._complete_abandoned(invocation, settlements)
 
     def _defer(
-        self, invocation: Invocation, task: asyncio.Task[None], settlements: Settlements
+        self,
+        invocation: Invocation,
+        task: asyncio.Task[None],
+        cancel_reason: CancelReason,
+        settlements: Settlements,
     ) -> None:
         commit = partial(self._complete_abandoned, invocation)
         is_running = partial(self._is_running, invocation, task)
-        self._timed_out[invocation] = TimedOutCall(invocation, settlements, commit, is_running)
+        self._timed_out[invocation] = TimedOutCall(
+            invocation, cancel_reason, settlements, commit, is_running
+        )
 
     def _is_running(self, invocation: Invocation, task: asyncio.Task[None]) -> bool:
         """Return whether an abandoned call can still run. A `def` job outlives a closed loop."""
@@ -527,15 +533,21 @@ class TaskPool(LocalPool):
                 blocks = not invocation.cancel_reason and asyncio.current_task(self._loop) is task
                 if blocks and invocation.is_overdue(self.backend.monotonic()):
                     invocation.cancel("timeout")
-                if invocation.cancel_reason == "timeout":
-                    self._defer(invocation, task, self.runner.abandoned(invocation, "timeout"))
+                reason: CancelReason = (
+                    "timeout" if invocation.cancel_reason == "timeout" else "drain"
+                )
+                outcomes = self.runner.abandoned(invocation, reason)
+                if may_keep_keys(reason, outcomes):
+                    self._defer(invocation, task, reason, outcomes)
                 else:
-                    settlements += self.runner.abandoned(invocation, "drain")
+                    settlements += outcomes
         self.released += len(settlements)
         self.ended = True
         self._hand_over_timed_out()
         timed_out, self._timed_out = self._timed_out, {}
-        settlements += [pair for call in timed_out.values() for pair in call.pending]
+        unkept = [pair for call in timed_out.values() for pair in call.pending]
+        self.released += count_released(unkept)
+        settlements += unkept
         settlements += self._buffer.collect_after_flush() + self._committing
         if settlements:
             self.runner.record_commit(settlements, self.backend.settle(settlements))

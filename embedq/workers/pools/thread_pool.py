@@ -24,7 +24,7 @@ from embedq.support.locks import new_lock
 from embedq.telemetry.propagation import Variables, context_without
 from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.calling.runner import Runner, count_released
-from embedq.workers.calling.timed_out_calls import TimedOutCall
+from embedq.workers.calling.timed_out_calls import TimedOutCall, may_keep_keys
 from embedq.workers.calling.timeout_monitor import Notifier
 from embedq.workers.claiming.claims import Claimer
 from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher
@@ -72,7 +72,7 @@ class LocalPool:
         self.finished = 0
         self.released = 0
         self._stuck: dict[Slot | Invocation, StuckCall] = {}
-        #: The stuck calls that have timed out, until all their outcomes are committed.
+        #: The stuck calls that may keep keys, until all their outcomes are committed.
         self._timed_out: dict[Slot | Invocation, TimedOutCall] = {}
         self._halted = False
 
@@ -91,7 +91,7 @@ class LocalPool:
         return sorted(calls, key=lambda call: not call.kept)
 
     def _hand_over_timed_out(self) -> None:
-        """End the drain's wait for the timed-out calls that keep keys."""
+        """End the drain's wait for the abandoned calls that keep keys."""
         for owner, call in self._timed_out.copy().items():
             self.finished += call.hand_over(self.runner)
             if not call.pending:
@@ -386,12 +386,14 @@ class ThreadPool(LocalPool):
         with self._lock:
             if slot.invocation is not None:  # The handler may have returned since `take`.
                 self._stuck[slot] = call
-                is_deferred = cancel_reason == "timeout" and bool(settlements)
+                is_deferred = may_keep_keys(cancel_reason, settlements)
             if is_deferred:
                 invocation.began = slot.began
                 commit = partial(self._commit_abandoned, slot, invocation)
                 is_running = partial(self._is_running, slot, invocation)
-                self._timed_out[slot] = TimedOutCall(invocation, settlements, commit, is_running)
+                self._timed_out[slot] = TimedOutCall(
+                    invocation, cancel_reason, settlements, commit, is_running
+                )
             self._slots.remove(slot)
         self.runner.report_stuck(invocation, slot.thread.name)
         slot.claimer.flush(slot.buffer)  # First, so that prefetched messages keep their order.

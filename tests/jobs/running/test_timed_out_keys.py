@@ -382,6 +382,28 @@ def test_stop_directly_after_the_timeout_keeps_only_keys(app, location, monkeypa
         assert [each.error.type for each in failures] == ["Timeout"]
 
 
+@pytest.mark.parametrize("pool", ["thread", "task thread"])
+def test_call_that_a_drain_abandons_keeps_its_ordering_key(app, location, monkeypatch, pool):
+    monkeypatch.setattr(shutdown, "CANCEL_GRACE_S", 0.02)
+    first = app.start(pool).using(ordering_key="k").enqueue("hang")
+    wait_until(lambda: app.log)
+    report = app.broker.stop(0)
+    assert (report.stuck, report.finished, report.released, report.unconfirmed) == (1, 0, 0, 0)
+    successor = Application(Broker(location, durability="normal"))
+    successor.finish.set()
+    with ExitStack() as stack:
+        stack.callback(successor.broker.stop)
+        job = successor.start()
+        second = job.using(ordering_key="k").enqueue("next")
+        job.using(ordering_key="other").enqueue("free").result(TIMEOUT_S)
+        assert successor.log == ["free 1"]
+        assert "timeout" not in second.why_waiting()
+        app.finish.set()
+        second.result(TIMEOUT_S)
+        assert not successor.broker.get_job(first.id).status().failures
+    assert [each for each in successor.log if each.endswith("1")] == ["free 1", "hang 1", "next 1"]
+
+
 def test_coroutine_that_blocks_past_its_timeout_keeps_its_keys_after_stop(path, monkeypatch):
     monkeypatch.setattr(shutdown, "SETTLE_TIMEOUT_S", 0.05)
     app = Application(Broker(path, durability="normal"))
