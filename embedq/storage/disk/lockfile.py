@@ -80,6 +80,8 @@ class WalStamp(NamedTuple):
     earlier: int | None
     #: The WAL's salt when the host started.
     first_salt: int
+    #: Whether the host syncs each commit before it writes the next one.
+    syncs_commits: bool = False
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -110,6 +112,7 @@ class PreviousOwner(NamedTuple):
         pid: Its process id, if known.
         crash_log: Its crash log status; see `embedq.storage.disk.crashlog`.
         reservation: Its last reservation, or None if the lock file may be outdated.
+        stamp: Its stamp, or None if it did not finish opening the database.
     """
 
     clean: bool
@@ -118,6 +121,7 @@ class PreviousOwner(NamedTuple):
     pid: int | None
     crash_log: str = ""
     reservation: Reservation | None = None
+    stamp: WalStamp | None = None
 
 
 UNKNOWN: Final = PreviousOwner(clean=False, same_boot=None, epoch=None, pid=None)
@@ -389,7 +393,7 @@ class OwnerLock:
             is_current = _is_original(fd, last) and (last.clean or same is not False)
             reservation = last.reservation if is_current else None
             previous = PreviousOwner(
-                last.clean, same, last.epoch, last.pid, last.crash_log, reservation
+                last.clean, same, last.epoch, last.pid, last.crash_log, reservation, last.stamp
             )
         restore_owner_access(fd)  # after `_is_original`, because it sets the change time
         record = _Record(

@@ -168,7 +168,8 @@ def current_stamp(
     (first_salt,) = connection.execute(_FIRST_SALT).fetchone()
     try:
         earlier = None if is_checkpointed else _read_file(file, _COOKIE)
-        return WalStamp(cookie, _salt(Path(f"{file}-wal")), earlier, first_salt)
+        salt = _salt(Path(f"{file}-wal"))
+        return WalStamp(cookie, salt, earlier, first_salt, _syncs_commits(connection))
     except (OSError, sqlite3.Error):
         return None
 
