@@ -45,7 +45,7 @@ def load_settings(common: GlobalOptions, name: str = "--db") -> Settings:
         return resolve({**common.settings, **({} if common.db is None else {"path": common.db})})
 
 
-def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
+def redactor(common: GlobalOptions, source: RuleSource, *, strict: bool = False) -> Redactor:
     """Return a redactor for the rules in a database and the settings of this process."""
     from embedq.broker.redaction.redactor import Redactor  # noqa: PLC0415
 
@@ -53,7 +53,7 @@ def redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     if common.no_redact:
         return Redactor()
     rules, redact = source.redaction_rules(), redact_setting(settings)
-    found = Redactor(rules, redact, settings.redact_args, strict=common.redact_data)
+    found = Redactor(rules, redact, settings.redact_args, strict=strict or common.redact_data)
     return found.with_signatures(source)
 
 
@@ -67,24 +67,10 @@ def output_redactor(
     """
     from embedq.broker.redaction.redactor import ErrorRedactor  # noqa: PLC0415
 
-    found = redactor(common, source)
+    found = redactor(common, source, strict=not (common.json or export))
     if found.strict or common.no_redact:
         return found
-    if common.json or export:
-        return ErrorRedactor(source.redaction_rules(), redact_setting(load_settings(common)))
-    warn_of_missing_function(found)
-    return found
-
-
-def warn_of_missing_function(found: Redactor) -> None:
-    """Print a warning if data will be shown without the application's redact function."""
-    if found.lacks_function and not found.hides_all:
-        note(
-            "warning: the application's redact function is not available here, so bodies, "
-            "arguments and results are shown without it; name it in "
-            f"{_REDACT_FUNCTION}, such as shop.logs:scrub",
-            as_json=False,
-        )
+    return ErrorRedactor(source.redaction_rules(), redact_setting(load_settings(common)))
 
 
 def redact_setting(settings: Settings) -> Redact | None:

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from embedq import Broker, InvalidOption, Reject, current_job
-from embedq.cli.database import open_backend, open_readonly, output_redactor
+from embedq.cli.database import open_backend
 from embedq.cli.options import GlobalOptions
 from embedq.storage.salvage import salvage
 from embedq.web.application import Dashboard
@@ -120,12 +120,17 @@ def test_export_of_dead_letters_keeps_headers_without_redact_args(embedq):
     assert json.loads(embedq.ok("export", "q", "--dead"))["headers"] == {"key": "s3cret"}
 
 
-def test_unavailable_function_gives_a_warning_and_hides_nothing(embedq, capsys):
+def test_unavailable_function_hides_all_data(embedq):
     paid, *_ = run_application(embedq.db, redact=scrub)
-    assert "order-7" in embedq.ok("jobs", "show", paid)
-    common = GlobalOptions(db=str(embedq.db))
-    output_redactor(common, open_readonly(common))
-    assert "EMBEDQ_REDACT_FUNCTION" in capsys.readouterr().err
+    text = embedq.ok("jobs", "show", paid)
+    assert_hidden(text)
+    assert "EMBEDQ_REDACT_FUNCTION" in text
+    assert_hidden(embedq.ok("peek", "pay"))
+    assert "4111-1111" in embedq.ok("jobs", "show", paid, "--no-redact")
+    path = str(embedq.db)
+    with closing(FileSource(path, partial(open_backend, GlobalOptions(db=path)))) as source:
+        client = Client(Dashboard(source, AccessPolicy(token=TOKEN)))
+        assert_hidden(client.page("/job", id=paid))
 
 
 def test_function_with_redact_args_hides_all_data_unless_it_is_named(embedq, monkeypatch):

@@ -29,7 +29,9 @@ from embedq.storage.rows import Stored
 from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 #: Replaces application data if the application's redact function is not available.
-UNAVAILABLE: Final = "[hidden: the application's redact function is not available here]"
+UNAVAILABLE: Final = (
+    "[hidden: the application's redact function is not available here; see EMBEDQ_REDACT_FUNCTION]"
+)
 #: A shorter value is hidden only where it is a whole word.
 _SUBSTRING_CHARS: Final = 6
 _ABSENT: Final = object()
@@ -82,10 +84,9 @@ class Redactor:
         for job, positions in map(parse_position, found.get("position", ())):
             self._positions.setdefault(job, []).append(positions)
         self.strict = strict or bool(self._names)
-        #: Whether the application has a redact function that this process cannot call.
-        self.lacks_function = "function" in found and isinstance(redact, Patterns | None)
+        lacks_function = "function" in found and isinstance(redact, Patterns | None)
         #: Whether all application data is hidden. Errors were redacted before they were stored.
-        self.hides_all = self.strict and self.lacks_function
+        self.hides_all = self.strict and lacks_function
 
     def __bool__(self) -> bool:
         return bool(self._filters or self._names or self.hides_all)

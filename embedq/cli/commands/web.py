@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Final
 from urllib.parse import urlencode
@@ -12,7 +12,7 @@ import click
 
 from embedq.cli import database, output
 from embedq.cli.options import GlobalOptions, with_global_options
-from embedq.errors import EmbedqError, InvalidOption
+from embedq.errors import InvalidOption
 from embedq.web import require_extra
 
 _MIN_NETWORK_TOKEN: Final = 16
@@ -116,8 +116,6 @@ def web(
         Patterns(patterns, "--redact") if patterns else None,
     )
     with closing(opened), server.bind(host, port) as listener:
-        with suppress(EmbedqError):  # The pages report a database that cannot be read.
-            database.warn_of_missing_function(opened.redactor(opened.store().redaction_rules()))
         name = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104
         address = f"{f'[{name}]' if ':' in name else name}:{listener.getsockname()[1]}"
         url = f"http://{address}{prefix}/"
