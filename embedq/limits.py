@@ -5,7 +5,7 @@ description`.
 """
 
 import math
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from typing import Any, Final, Self
 
@@ -13,7 +13,7 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 _YEAR_S: Final = 365 * 24 * 3600.0
 
-#: Fields that cannot be changed for ordinary calls.
+#: Fields that cannot be changed for a broker.
 FIXED: Final = (
     "name_bytes",
     "key_bytes",
@@ -22,7 +22,7 @@ FIXED: Final = (
     "lease_min_s",
     "lease_max_s",
 )
-#: Fields that can be raised, but not lowered, for ordinary calls.
+#: Fields that can be raised, but not lowered, for a broker.
 RAISE_ONLY: Final = ("headers_count", "header_bytes", "headers_bytes", "delay_max_s")
 #: The supported range of some fields. Other values are replaced by the nearest bound.
 RANGES: Final[dict[str, tuple[float, float]]] = {
@@ -170,6 +170,14 @@ def _raised_only(limits: Limits) -> Limits:
     return Limits(**raised)
 
 
+def supported(limits: Limits) -> Limits:
+    """Return `limits` without the values that break the rules of `FIXED` and `RAISE_ONLY`."""
+    allowed = raised_only(limits)
+    corrected = replace(limits, **{name: getattr(allowed, name) for name in FIXED + RAISE_ONLY})
+    object.__setattr__(corrected, "_given", getattr(limits, "_given", frozenset()))
+    return corrected
+
+
 def _is_at_least_default(limits: Limits, name: str) -> bool:
     value = getattr(limits, name)
     return isinstance(value, int | float) and value >= getattr(LIMITS, name)
@@ -186,7 +194,7 @@ def delay_limit_hint(value: object) -> str:
 
 
 def unsupported_values(limits: Limits) -> list[str]:
-    """Describe the values of `limits` that are replaced, or that ordinary calls ignore."""
+    """Describe the values of `limits` that a broker replaces."""
     problems = list(getattr(limits, "_problems", ()))
     for name in FIXED + RAISE_ONLY:
         value, used = getattr(limits, name), getattr(raised_only(limits), name)

@@ -26,7 +26,7 @@ from embedq.errors import (
     WrongVersion,
     join_hint,
 )
-from embedq.limits import Limits, queue_defaults_of, unsupported_values
+from embedq.limits import Limits, queue_defaults_of, supported, unsupported_values
 from embedq.node.host import Host
 from embedq.node.roles import Node, open_node
 from embedq.node.runtime import Runtime, django_test_directory
@@ -100,6 +100,7 @@ class BackendHolder:
                 "see docs/reference/limits.md",
                 "; ".join(problems),
             )
+            limits = supported(limits)
         self.clock = clock
         self.limits = limits
         self._lock = LazyRLock()

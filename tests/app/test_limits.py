@@ -159,10 +159,20 @@ def test_ignored_limit_warns_and_refuses_no_call(create, caplog, field, value, c
 
 @pytest.mark.parametrize("create", ["client"], indirect=True)
 def test_host_checks_the_puts_of_a_client(create):
-    broker = create(shared=True, priority_max=2, attempts_max=6, key_bytes=2)
-    for call in (put(priority=3), put(max_attempts=7), put(dedup_key="abc")):
-        with pytest.raises((embedq.InvalidOption, embedq.LimitExceeded)):
-            call(broker)
+    broker = create(header_bytes=MIB, headers_bytes=MIB)
+    with pytest.raises(embedq.LimitExceeded):
+        put(headers={"large": "x" * 200_000})(broker)
+
+
+def test_unsupported_values_apply_to_no_process(create):
+    broker = create(shared=True, priority_max=2, attempts_max=6, key_bytes=2, headers_count=1)
+    put(priority=3, max_attempts=7, dedup_key="abc", headers={"a": "", "b": ""})(broker)
+
+
+def test_unsupported_value_keeps_the_stored_queue_defaults(path):
+    for limits in (Limits(max_crashes=10), Limits(key_bytes=2)):
+        with Broker(path, limits=limits, durability="normal") as broker:
+            assert broker.queue("q").policy.max_crashes == 10
 
 
 def test_higher_limits_accept_a_put(create):
