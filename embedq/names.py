@@ -21,6 +21,15 @@ STREAM_QUEUE_PREFIX: Final = "@stream:"
 BATCH_QUEUE = "embedq.batches"
 
 
+def refuse_settings_queue(name: str) -> None:
+    """Raise InvalidName if an operator tries to remove messages that are a listener's settings."""
+    if name in SETTINGS_QUEUES:
+        raise InvalidName(
+            f"cannot remove messages from {name!r}: they are the settings of a listener",
+            hint=f"to discard the settings, stop the listener and run `embedq delete {name}`",
+        )
+
+
 def is_stream_queue(name: str) -> bool:
     """Return whether this is a stream's internal queue, which lists and joins omit."""
     return name.startswith(STREAM_QUEUE_PREFIX)

@@ -27,6 +27,13 @@ def test_a_purge_removes_everything_but_dead_letters(embedq):
     assert len(embedq.json("dead", "list", "q")["letters"]) == 1
 
 
+def test_a_purge_refuses_the_settings_of_a_listener(embedq):
+    with open_engine(embedq.db) as engine:
+        engine.put(engine.queue("@zbus"), b"settings")
+    assert embedq.error("purge", "@zbus", "--yes")[1]["code"] == "invalid_name"
+    assert embedq.json("delete", "@zbus", "--yes")["removed"] == 1
+
+
 def test_a_purge_of_a_group_leaves_the_others(embedq):
     with open_engine(embedq.db) as engine:
         queue = engine.queue("q")

@@ -26,3 +26,14 @@ def test_settings_are_stored_but_not_waiting(name, path, clock):
         assert (counted.stored, counted.length) == (1, 0)
         assert (counted.oldest_at, counted.due_at) == (None, None)
         assert broker.backend.admin.queue_history(None, "hour")[-1].backlog == 1
+
+
+def test_settings_cannot_be_purged_or_cancelled(name, broker, client):
+    queue = broker.queue(name, bytes)
+    receipt = queue.put(b"{}")
+    for path, fields in (
+        ("/queue/purge", {"upto": receipt.seq}),
+        ("/message/cancel", {"id": receipt.id}),
+    ):
+        assert "settings of a listener" in client.post(path, queue=name, **fields).text
+    assert len(queue.peek()) == 1

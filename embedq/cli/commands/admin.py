@@ -8,6 +8,7 @@ from embedq.cli import database, output
 from embedq.cli.formatting import pluralize
 from embedq.cli.options import GlobalOptions, with_global_options
 from embedq.errors import GroupNotFound
+from embedq.names import refuse_settings_queue
 from embedq.platform.shell import quote
 from embedq.support.printable import escape_controls
 
@@ -52,6 +53,7 @@ def purge(common: GlobalOptions, queue: str, group: str | None, *, yes: bool) ->
 
     Dead letters are kept; use `embedq dead purge` to delete them.
     """
+    refuse_settings_queue(queue)
     what = f"of group {group!r} of {queue!r}" if group else f"of {queue!r}"
     output.confirm(f"Remove all messages {what}?", yes=yes)
     with (

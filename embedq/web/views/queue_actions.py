@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from embedq.access.messages import group_statuses
 from embedq.broker.backend import Backend
+from embedq.names import refuse_settings_queue
 from embedq.support.humanize import pluralize
 from embedq.web.context import Context
 from embedq.web.skipped import skipped_param
@@ -34,6 +35,7 @@ def _set_paused(context: Context, *, paused: bool) -> Response:
 
 def confirm_purge(context: Context) -> Response:
     """Ask before purging a queue. The form excludes the messages that arrive later."""
+    refuse_settings_queue(context.text("queue"))
     upto = context.reader.last_seq()  # first, so that the count includes all that is purged
     queue = context.reader.queue_stats(context.text("queue"))
     return context.render(
@@ -52,6 +54,7 @@ def confirm_purge(context: Context) -> Response:
 def purge(context: Context) -> Response:
     """Delete the messages that the confirmation counted."""
     name, upto = context.text("queue"), context.integer("upto")
+    refuse_settings_queue(name)
     counted = context.integer("counted", 0)
     with context.source.writable() as backend:
         count = backend.admin.purge(name, upto=upto)
@@ -61,6 +64,7 @@ def purge(context: Context) -> Response:
 
 def confirm_cancel(context: Context) -> Response:
     """Ask before cancelling a message."""
+    refuse_settings_queue(context.text("queue"))
     message_id = context.text("id")
     context.reader.ids.decode(message_id)
     return context.render(
@@ -77,6 +81,7 @@ def confirm_cancel(context: Context) -> Response:
 def cancel(context: Context) -> Response:
     """Delete a message that is not being processed."""
     name = context.text("queue")
+    refuse_settings_queue(name)
     with context.source.writable() as backend:
         seq = backend.ids.decode(context.text("id"))
         is_cancelled = backend.admin.cancel(name, [seq])
