@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from embedq import Broker, InvalidOption
+from tests.cli.conftest import Command
 
 
 def call(dead, method, *ids, **options):
@@ -42,6 +43,29 @@ def test_redrive_and_purge_require_either_a_selection_or_all(location, role):
             call(queue.dead, method, all=True)
             assert len(queue.dead) == 0
             queue.purge()
+
+
+def test_purge_of_a_whole_group_requires_all(path):
+    with Broker(path) as broker:
+        queue = broker.queue("orders")
+        groups = ("mail", "search")
+        for group in groups:
+            assert queue.get_many(1, 0, group=group) == []  # creates the group
+        receipts = queue.put_many([b"order"] * 3)
+        for group in groups:
+            for _ in receipts:
+                queue.get(timeout=0, group=group).reject()
+        with pytest.raises(InvalidOption, match="all=True"):
+            queue.dead.purge(*[], group="mail")
+        assert queue.dead.purge(receipts[0].id, group="mail") == 1
+        assert queue.dead.purge(group="mail", all=True, limit=1) == 1
+        assert (
+            Command(path).json("dead", "purge", "orders", "--group", "mail", "--yes")["removed"]
+            == 1
+        )
+        assert [letter.group for letter in queue.dead.list()] == ["search"] * 3
+        assert len(queue.dead.redrive(group="search", limit=1)) == 1
+        assert len(queue.dead.redrive(group="search", all=True)) == 2
 
 
 def test_other_methods_do_nothing_without_ids(path):

@@ -389,12 +389,13 @@ def purge(
     ):
         letters = DeadLetters(backend, database.require_queue(backend, queue))
         total = min(limit or len(letters), len(letters)) if select_all else 0
+        has_only_group = not ids and [name for name in filters if filters[name]] == ["group"]
         removed = 0
         for group, selected in _ids_by_group(letters, queue, ids, filters["group"]).items():
             removed += letters.purge(
                 *selected,
                 **_parse_filters({**filters, "group": group}),
-                all=select_all,
+                all=select_all or has_only_group,
                 limit=limit and limit - removed,
                 progress=lambda done, _total: bar(done, total),
             )
