@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import Any, Final
 
 import click
@@ -43,14 +43,20 @@ class UserPath(click.Path):
         return super().convert(value, param, ctx)
 
 
-def parse_time(text: str, name: str) -> datetime:
-    """Parse an ISO 8601 date or time, or a Unix timestamp. The default time zone is local."""
+def parse_time(text: str, name: str, zone: tzinfo | None = None) -> datetime:
+    """Parse an ISO 8601 date or time, or a Unix timestamp.
+
+    A time without an offset is in `zone`, which by default is the zone of this machine.
+    """
     value = _normalized(text)
     with suppress(ValueError, OverflowError, OSError):  # Windows has no local time before 1970
         if _TIMESTAMP.fullmatch(value):
             return datetime.fromtimestamp(float(value), UTC)
         if _COMPACT_DATE.fullmatch(value) or not _NUMBER.fullmatch(value):
-            return datetime.fromisoformat(value.replace("/", "-")).astimezone()
+            parsed = datetime.fromisoformat(value.replace("/", "-"))
+            if zone is not None and parsed.tzinfo is None:
+                return parsed.replace(tzinfo=zone)
+            return parsed.astimezone()
     raise InvalidOption(
         f"{name} must be a date with an optional time, got {short_repr(text)}",
         hint=f"use {_TIME_FORMS}",

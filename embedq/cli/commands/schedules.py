@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from datetime import datetime
-from typing import Any, Final
+from collections.abc import Iterable
+from datetime import datetime, tzinfo
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -24,9 +25,12 @@ from embedq.names import check_key
 from embedq.node.named_calls import find_job_queue
 from embedq.support.printable import escape_controls
 
+if TYPE_CHECKING:
+    from embedq.storage.read.jobs import ScheduleRecord
+
 _TIME_HELP: Final = (
     "ISO 8601 such as 2027-01-31T08:00+01:00, or a Unix timestamp. A time without an offset is in "
-    "the time zone of this machine, not in that of the schedule."
+    "the time zone of the schedule."
 )
 
 
@@ -119,8 +123,10 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
         "kwargs": _parse_json(options["kwargs"], "--kwargs", dict[str, msgspec.Raw], "object"),
         "typed": True,
     }
+    zone = Timetable(options["cron"], options["every"], options["tz"]).zone
     bounds = make_bounds(
-        _optional_time(options["start"], "--start"), _optional_time(options["end"], "--end")
+        _optional_time(options["start"], "--start", zone),
+        _optional_time(options["end"], "--end", zone),
     )
     timetable = Timetable(options["cron"], options["every"], options["tz"], bounds)
     with database.open_backend(common) as backend:
@@ -145,8 +151,8 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
     output.print_result(status.to_dict(), text, as_json=common.json)
 
 
-def _optional_time(text: str | None, option: str) -> datetime | None:
-    return None if text is None else parse_time(text, option)
+def _optional_time(text: str | None, option: str, zone: tzinfo) -> datetime | None:
+    return None if text is None else parse_time(text, option, zone)
 
 
 def _parse_json(text: str, option: str, expected: type, name: str) -> object:
@@ -191,14 +197,14 @@ def backfill(common: GlobalOptions, name: str, start: str, end: str, *, dry_run:
     limits for the size of a batch, which can differ from those of the host.
     """
     check_key(name, "schedule name")
-    start_ms, end_ms = make_period(parse_time(start, "--start"), parse_time(end, "--end"))
     if dry_run:
         field = "ticks"
-        lines = _local_ticks(common, name, start_ms, end_ms)
+        lines = _local_ticks(common, name, start, end)
     else:
         field = "ids"
         with database.open_backend(common) as backend:
-            seqs = backend.admin.schedule_backfill(name, start_ms, end_ms)
+            zone = _zone_of(_find_schedule(backend.admin.schedule_list(), name))
+            seqs = backend.admin.schedule_backfill(name, *_parse_period(start, end, zone))
             lines = [backend.ids.encode(seq) for seq in seqs]
     if lines or common.json:
         output.print_result(
@@ -208,18 +214,33 @@ def backfill(common: GlobalOptions, name: str, start: str, end: str, *, dry_run:
         output.note(f"schedule {name} has no ticks in this period", as_json=False)
 
 
-def _local_ticks(common: GlobalOptions, name: str, start_ms: int, end_ms: int) -> list[str]:
-    """Return the ticks of a backfill as ISO 8601 in the schedule's time zone."""
-    from embedq.broker.jobs.backfill import backfill_ticks  # noqa: PLC0415  # loads cronsim
+def _find_schedule(records: Iterable[ScheduleRecord], name: str) -> ScheduleRecord:
     from embedq.broker.jobs.schedules import schedule_not_found  # noqa: PLC0415  # lazy import
-    from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # loads cronsim
 
-    view = database.open_reader(common)
-    record = next((each for each in view.schedule_list() if each.name == name), None)
+    record = next((each for each in records if each.name == name), None)
     if record is None:
         raise schedule_not_found(name)
-    ticks = backfill_ticks(record, start_ms, end_ms, view.now_ms(), LIMITS)
-    zone = Timetable.parse(record.definition.expression, record.definition.tz).zone
+    return record
+
+
+def _zone_of(record: ScheduleRecord) -> tzinfo:
+    from embedq.broker.jobs.timetable import Timetable  # noqa: PLC0415  # loads cronsim
+
+    return Timetable.parse(record.definition.expression, record.definition.tz).zone
+
+
+def _parse_period(start: str, end: str, zone: tzinfo) -> tuple[int, int]:
+    return make_period(parse_time(start, "--start", zone), parse_time(end, "--end", zone))
+
+
+def _local_ticks(common: GlobalOptions, name: str, start: str, end: str) -> list[str]:
+    """Return the ticks of a backfill as ISO 8601 in the schedule's time zone."""
+    from embedq.broker.jobs.backfill import backfill_ticks  # noqa: PLC0415  # loads cronsim
+
+    view = database.open_reader(common)
+    record = _find_schedule(view.schedule_list(), name)
+    zone = _zone_of(record)
+    ticks = backfill_ticks(record, *_parse_period(start, end, zone), view.now_ms(), LIMITS)
     return [from_ms(tick).astimezone(zone).isoformat() for tick in ticks]
 
 

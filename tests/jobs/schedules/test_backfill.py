@@ -185,3 +185,16 @@ def test_command(path, has_host):
             assert ticks(handles) == [datetime.fromisoformat(each) for each in nights] * 2
     finally:
         broker.stop()
+
+
+def test_commands_read_a_time_without_an_offset_in_the_zone_of_the_schedule(path):
+    embedq = Command(path)
+    with Broker(path) as broker:
+        broker.queue("jobs").stats()
+        timetable = ("--queue", "jobs", "--cron", "0 3 * * *", "--tz", "Pacific/Kiritimati")
+        status = embedq.json("schedules", "set", "s", "load", *timetable, "--start", "2026-01-01")
+        assert datetime.fromisoformat(status["start"]) == datetime(2025, 12, 31, 10, tzinfo=UTC)
+        command = ("schedules", "backfill", "s", "--start", "2026-01-05", "--end")
+        listed = embedq.ok(*command, "2026-01-05T23:59", "--dry-run").split()
+        assert listed == ["2026-01-05T03:00:00+14:00"]
+        assert len(embedq.json(*command, "2026-01-05T03:00")["ids"]) == 1
