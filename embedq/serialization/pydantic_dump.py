@@ -213,7 +213,9 @@ def without_unset_nulls(data: bytes) -> bytes:
     return _UNSET_NULLS.sub(b"", data)
 
 
-def _restore(value: Any, data: bytes) -> None:  # noqa: ANN401
+def _restore(value: Any, data: bytes, *, is_edited: bool = False) -> None:  # noqa: ANN401
+    """Apply the marks in `data`. `is_edited` means that an outer class has a validator."""
+    is_edited = is_edited or _has_validator(value.__class__)
     while getattr(value, "__pydantic_root_model__", False):
         value = value.root
     if _QUOTED_PREFIX not in data or isinstance(value, set | frozenset):  # a set has no order
@@ -225,8 +227,33 @@ def _restore(value: Any, data: bytes) -> None:  # noqa: ANN401
     if data.rfind(_BRACE) > 0:
         if type(level) is dict:
             level = {key.removeprefix(_PREFIX): part for key, part in level.items()}
+        if is_edited:
+            value = _in_stored_order(value, level)
         for _, child, part in _children(value, level):
-            _restore(child, part)
+            _restore(child, part, is_edited=is_edited)
+
+
+@lru_cache(maxsize=512)
+def _has_validator(cls: type) -> bool:
+    """Return whether decoding to a class runs code that can reorder the values in its fields."""
+    if hasattr(cls, "model_validate_json"):
+        return _inspect_model(cls).has_validator
+    return hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__")
+
+
+def _in_stored_order(value: object, level: Any) -> object:  # noqa: ANN401
+    """Return the items of a sequence or a mapping in the order of their JSON in `level`."""
+    if type(level) is dict and isinstance(value, Mapping):
+        by_text = {str(key): item for key, item in value.items()}
+        return by_text if by_text.keys() <= level.keys() else value
+    if type(level) is not list or len(level) == 1 or not isinstance(value, list | tuple | deque):
+        return value
+    from embedq.serialization.item_matching import in_stored_order  # noqa: PLC0415  # lazy import
+
+    classes: set[Any] = set(map(type, value))
+    names = {key: name for cls in classes for key, name in names_by_key(cls).items()}
+    stored = [bytes(part).replace(_QUOTED_PREFIX, b'"') for part in level]
+    return in_stored_order(value, stored, names)
 
 
 def _children(value: Any, level: Any) -> Iterator[tuple[Any, object, bytes]]:  # noqa: ANN401
@@ -304,6 +331,7 @@ class _ModelInfo(NamedTuple):
     #: Whether the serializer's `to_json()`, which is faster, equals `model_dump_json()`.
     is_direct: bool = False
     may_have_defaults: bool = True
+    has_validator: bool = False
 
 
 @lru_cache(maxsize=512)
@@ -332,6 +360,7 @@ def _inspect_model(cls: Any) -> _ModelInfo:  # noqa: ANN401
         by_name,
         by_name and sum("model_dump_json" in vars(base) for base in cls.__mro__) == 1,
         any(node["type"] in {"default", "any"} for node, _ in nodes),
+        any(_runs_code(node) for node, _ in nodes),
     )
 
 
@@ -346,6 +375,11 @@ def _renamed(nodes: list[tuple[Schema, Schema]], options: Mapping[str, bool]) ->
                 if renamed.setdefault((key, valid[name]), is_needed) != is_needed:
                     return None
     return renamed
+
+
+def _runs_code(node: Schema) -> bool:
+    is_function = node["type"].startswith("function-")
+    return bool(is_function or node.get("post_init") or node.get("custom_init"))
 
 
 def _edits_input(node: Schema) -> bool:

@@ -45,6 +45,7 @@ JOB_MODULES: Final = (
     "embedq.jobs.workflows.task_scheduler",
     "embedq.jobs.workflows.unscheduled",
     "embedq.node.named_calls",
+    "embedq.serialization.item_matching",
     "embedq.storage.fileformat",
     "embedq.storage.postgres.election",
     "embedq.storage.postgres.readonly",

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 from pydantic import (
+    AfterValidator,
     AliasChoices,
     BaseModel,
     ConfigDict,
@@ -200,6 +201,58 @@ def test_no_field_is_lost_in_a_set():
     sent = [Frozen(**{name: number}) for number in range(1, 20) for name in "ab"]
     received = decode(*encode(sent), set[Frozen])
     assert {Frozen(**patch(each)) for each in received} == set(sent)
+
+
+class Line(BaseModel):
+    number: int = Field(alias="no")
+    name: str = ""
+    price: int = 0
+
+
+def by_number(lines):
+    return sorted(lines, key=lambda line: line.number)
+
+
+def in_upper_case(lines):
+    for line in lines:
+        line.name = line.name.upper()
+    return lines
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        by_number,
+        in_upper_case,
+        lambda lines: in_upper_case(lines[::-1]),
+        lambda lines: by_number(lines)[1:],
+    ],
+    ids=["sort", "change", "reverse and change", "filter"],
+)
+def test_validator_can_reorder_filter_and_change_the_items_of_a_list(edit):
+    def lines():
+        return [Line(no=3, name="c"), Line(no=1, name="a", price=0), Line(no=2, name="b")]
+
+    field = Annotated[list[Line], AfterValidator(edit)]
+    order = decode(*encode({"lines": lines()}), create_model("Order", lines=(field, ...)))
+    root = decode(*encode(lines()), RootModel[field])
+    for received in (order.lines, root.root):
+        assert list(map(patch, received)) == list(map(patch, edit(lines())))
+
+
+def test_post_init_can_sort_a_list_and_a_dict():
+    @dataclass
+    class Order:
+        lines: list[Line]
+        index: dict[int, Line]
+
+        def __post_init__(self):
+            self.lines, self.index = by_number(self.lines), dict(sorted(self.index.items()))
+
+    first, second = Line(no=1, price=0), Line(no=2)
+    order = decode(*encode({"lines": [second, first], "index": {2: second, 1: first}}), Order)
+    for received in (order.lines, order.index.values()):
+        assert list(map(patch, received)) == [patch(first), patch(second)]
 
 
 @pytest.mark.parametrize("indent", [None, "\t", "\t "])
