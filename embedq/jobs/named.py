@@ -10,6 +10,7 @@ import msgspec
 from embedq.errors import InvalidOption, InvalidPayload
 from embedq.jobs.declaring.job import AnyJob, EnqueueOptions, Job, JobDeclarations, Producer
 from embedq.jobs.encoding.codec import Call, CallCodec
+from embedq.jobs.encoding.value_codec import find_tuples
 from embedq.jobs.encoding.values import UNTYPED
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.interfaces import JobBroker
@@ -83,14 +84,17 @@ class _JsonCallCodec(CallCodec):
     """Encodes arguments as plain JSON, which the worker decodes by its annotations."""
 
     def encode(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-        positional = [self._argument(number, value) for number, value in enumerate(args, 1)]
-        named = {key: self._argument(key, value) for key, value in kwargs.items()}
-        return msgspec.json.encode(Call(self._name, positional, named, typed=True))
+        values: dict[int | str, object] = dict([*enumerate(args), *kwargs.items()])
+        plain = {key: UNTYPED.normalize(value) for key, value in values.items()}
+        positional = [self._argument(index + 1, plain[index]) for index in range(len(args))]
+        named = {key: self._argument(key, plain[key]) for key in kwargs}
+        tuples = find_tuples(values, plain)
+        return msgspec.json.encode(Call(self._name, positional, named, typed=True, tuples=tuples))
 
     def _argument(self, key: int | str, value: object) -> msgspec.Raw:
         what = f"argument {key!r} of job {self._name!r}"
         try:
-            return msgspec.Raw(UNTYPED.encode(UNTYPED.normalize(value), what))
+            return msgspec.Raw(UNTYPED.encode(value, what))
         except InvalidPayload as error:
             error.hint = "pass JSON values, such as a dict for a model or an ISO string for a date"
             raise

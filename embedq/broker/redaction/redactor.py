@@ -163,7 +163,7 @@ class Redactor:
         secrets: list[object] = []
         try:
             shown = self._hide_arguments(msgspec.json.decode(body), secrets)
-            return _encode(_without_zones(shown)) if secrets else body
+            return _encode(_without_types(shown)) if secrets else body
         except (ValueError, RecursionError):
             keys = "|".join(map(re.escape, [*self._names, *(["args"] if self._positions else [])]))
             text = body.decode(errors="surrogateescape")
@@ -180,7 +180,7 @@ class Redactor:
         try:
             original = msgspec.json.decode(body)
             shown = hide._document(self._hide_arguments(original, []))  # noqa: SLF001
-            return body if shown == original else _encode(_without_zones(shown))
+            return body if shown == original else _encode(_without_types(shown))
         except (ValueError, RecursionError):
             text = self.arguments(body).decode(errors="surrogateescape")
             return self(text).encode(errors="surrogateescape")
@@ -399,11 +399,11 @@ def _omit_credentials(data: bytes | None) -> bytes | None:
     return data
 
 
-def _without_zones(value: Any) -> object:  # noqa: ANN401
-    """Remove the field of a call that has the time zones of its arguments, which can be hidden."""
+def _without_types(value: Any) -> object:  # noqa: ANN401
+    """Remove the fields of a call that have keys and zones of arguments, which can be hidden."""
     if not _is_call(value):
         return value
-    return {key: each for key, each in value.items() if key != "zones"}
+    return {key: each for key, each in value.items() if key not in {"zones", "tuples"}}
 
 
 def _is_call(value: object) -> bool:

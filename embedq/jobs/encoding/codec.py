@@ -14,7 +14,7 @@ import msgspec
 
 from embedq.broker.jobs.calls import JOB_TIMEOUT
 from embedq.errors import InvalidPayload
-from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec
+from embedq.jobs.encoding.value_codec import UNTYPED, DeferredCodec, ValueCodec, find_tuples
 from embedq.jobs.encoding.values import annotation_codec, result_codec
 from embedq.jobs.encoding.wrappers import POSITIONAL, CallerView, caller_view
 from embedq.jobs.status import JobStatus
@@ -38,6 +38,8 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         zones: The position or keyword of each argument that has time zones, and their type tree.
         traits: Describes the object of a method. See `embedq.jobs.declaring.owners`.
         call_timeout: The seconds, or null, that replace the job's timeout.
+        tuples: The position or keyword of each argument that has tuples without an annotation,
+            and where they are. See `embedq.jobs.encoding.untyped`.
     """
 
     job: str
@@ -51,6 +53,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     zones: list[tuple[int | str, Any]] = []
     traits: list[list[int]] = []
     call_timeout: msgspec.Raw = JOB_TIMEOUT
+    tuples: list[tuple[int | str, Any]] = []
 
 
 parse_call = msgspec.json.Decoder(Call).decode
@@ -240,10 +243,13 @@ class CallCodec:
             call = self._call(0, args, kwargs)
         except InvalidPayload:
             call = None
+        tuples = None
         if call is None:  # outside the handler, so that an error is not chained to the first
             positional = [plan.codecs[key][0].normalize(each) for key, each in enumerate(args)]
             named = {key: plan.codecs[key][0].normalize(each) for key, each in kwargs.items()}
             call = self._call(0, positional, named)
+            tuples = find_tuples(dict(enumerate(args)), dict(enumerate(positional)))
+            tuples += find_tuples(kwargs, named)
         keys = (*range(len(args)), *kwargs)
         if all(cls in plan.codecs[key][0].scalars for key, cls in zip(keys, classes, strict=True)):
             if len(plan.plain) < _PLAIN_MAX:
@@ -254,7 +260,7 @@ class CallCodec:
                     shifted = self._call(offset, args, kwargs)
                     if not self._changes(shifted, args):
                         return _encode(shifted)
-        return _encode(call)
+        return _encode(msgspec.structs.replace(call, tuples=tuples) if tuples else call)
 
     @cached_property
     def _offsets(self) -> range:
@@ -323,7 +329,7 @@ class CallCodec:
             return [_failed_job(each) for each in call.args], {}
         offset = call.offset if call.offset and call.offset in self._offsets else 0
         codecs, _, decoders = self._plan(offset, len(call.args), *call.kwargs)
-        if decoders is not None:
+        if decoders is not None and not call.tuples:
             try:
                 if not call.kwargs:
                     return [*map(operator.call, decoders, call.args)], {}
@@ -334,7 +340,7 @@ class CallCodec:
             except msgspec.DecodeError:
                 pass  # reported below, with the name of the argument
         typed = codecs if call.typed is True else call.typed or ()
-        zones = dict(call.zones)
+        zones, tuples = dict(call.zones), dict(call.tuples)
         args: list[Any] = []
         kwargs: dict[str, Any] = {}
         items: list[tuple[int | str, msgspec.Raw]] = [*enumerate(call.args), *call.kwargs.items()]
@@ -343,6 +349,8 @@ class CallCodec:
             if type(codec) is DeferredCodec and key not in typed:
                 codec = UNTYPED
             value = codec.decode_tree(data, zones.get(key), what, only_zones=True)
+            if key in tuples:
+                value = codecs[key][0].restore_tuples(value, tuples[key])
             if isinstance(key, str):
                 kwargs[key] = value
             else:

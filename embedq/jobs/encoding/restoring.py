@@ -77,15 +77,15 @@ class Position:
         self.annotation = annotation
         self._has_zones = has_zones
         members = plain_members(annotation)
-        self._is_open = Any in members
-        self._is_uniform = self._is_open or annotation is NoReturn
+        self.is_open = Any in members
+        self._is_uniform = self.is_open or annotation is NoReturn
         self.classes = [each for each in map(class_of, members) if isinstance(each, type)]
         #: Whether the annotation of an item depends on its key or index.
         self._has_fields = any(field_types(each) or tuple_length(each) for each in members)
         self._inner: dict[object, Position] = {}
 
     def _allows(self, cls: type) -> bool:
-        if self._is_open:
+        if self.is_open:
             return True
         # `issubclass` raises for a TypedDict or a protocol.
         bases = (*cls.__mro__, *(each for each in _ABSTRACT if issubclass(cls, each)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from functools import cached_property, partial
@@ -184,6 +184,10 @@ class ValueCodec:
         except (RecursionError, ValueError):  # `encode` reports an invalid value
             return value
 
+    def restore_tuples(self, value: object, node: object) -> object:
+        """Return a decoded argument with the tuples that `find_tuples` has recorded."""
+        return untyped.restore_tuples(value, node, self.annotation)
+
     def _hint(self, error: InvalidPayload, value: object, /) -> str:
         if isinstance(error.__cause__, MaskedSecretError):
             return (
@@ -208,6 +212,17 @@ class ValueCodec:
                 hint="check that the annotation still matches the stored value",
             ) from None
         return values[0]
+
+
+def find_tuples(
+    values: Mapping[Any, object], normalized: Mapping[Any, object]
+) -> list[tuple[int | str, Any]]:
+    """Return `Call.tuples`, given the arguments by position or keyword and their normal forms."""
+    return [
+        (key, node)
+        for key, value in values.items()
+        if value is not normalized[key] and (node := untyped.find_tuples(value, normalized[key]))
+    ]
 
 
 def _has_zone(tree: object) -> bool:
@@ -264,6 +279,10 @@ class DeferredCodec(ValueCodec):
         if is_json(value):
             return value
         return self.resolved.normalize(value)
+
+    def restore_tuples(self, value: object, node: object) -> object:
+        """See `ValueCodec.restore_tuples`."""
+        return self.resolved.restore_tuples(value, node)
 
     def encode_argument(self, value: object, what: str) -> tuple[bytes, type_tree.Node, bool]:
         """Return the JSON and the zones of `value`, and whether the annotation must decode it."""

@@ -118,7 +118,7 @@ def test_invalid_name_or_queue_is_refused(producer, arguments):
 
 def test_worker_decodes_json_arguments_and_the_result_stays_json(worker, enqueue):
     def inspect(photo: Photo, size, price: "Decimal") -> Photo:
-        assert (photo, size, repr(price)) == (Photo(date(2026, 1, 2)), [3, 4], "Decimal('1.5')")
+        assert (photo, size, repr(price)) == (Photo(date(2026, 1, 2)), (3, 4), "Decimal('1.5')")
         return photo
 
     declare(worker, inspect)

@@ -47,26 +47,29 @@ def received(annotation, value):
     function.__annotations__ = {"first": annotation, "second": annotation}
     codec = CallCodec("job", function, None)
     args, kwargs = codec.decode(parse_call(codec.encode([value], {"second": value, "rows": ()})))
-    assert kwargs == {"second": args[0], "rows": []}
+    assert kwargs == {"second": args[0], "rows": ()}
     return args[0]
 
 
 @pytest.mark.parametrize(
     ("annotation", "value", "expected"),
     [
-        (Any, {"files": [("a", (1, None, lazystr("b")))]}, {"files": [["a", [1, None, "b"]]]}),
-        (Any, {lazystr("key"): ()}, {"key": []}),
+        (Any, {"files": [("a", (1, None, lazystr("b")))]}, {"files": [("a", (1, None, "b"))]}),
+        (Any, {lazystr("key"): ()}, {"key": ()}),
         (str, lazystr("text"), "text"),
-        (dict | None, {"a": (1,)}, {"a": [1]}),
-        (dict[int, Any], {1: (2,)}, {1: [2]}),
-        ("Mapping[int, Any]", {1: (2,)}, {1: [2]}),
-        (list[tuple], [(1, (2,))], [(1, [2])]),
-        (tuple[set[int], Any], ({1}, (2,)), ({1}, [2])),
-        (tuple[Pair, Any], ((1, 2), ()), (Pair(1, 2), [])),
+        (dict | None, {"a": (1,)}, {"a": (1,)}),
+        (dict[int, Any], {1: (2,)}, {1: (2,)}),
+        ("Mapping[int, Any]", {1: (2,)}, {1: (2,)}),
+        (list[tuple], [(1, (2,))], [(1, (2,))]),
+        (tuple[set[int], Any], ({1}, (2,)), ({1}, (2,))),
+        (tuple[Pair, Any], ((1, 2), ()), (Pair(1, 2), ())),
+        (Any, [(1,), [2], 3, {"0": (), "a": []}], [(1,), [2], 3, {"0": (), "a": []}]),
+        (list[Any], ((1,), (2,)), [(1,), (2,)]),
+        ("Mapping[str, list[Any]]", {"a": ((1,),)}, {"a": [(1,)]}),
         (list[tuple[int, int]] | str, [(1, 2)], [(1, 2)]),
     ],
 )
-def test_only_untyped_parts_are_converted(annotation, value, expected):
+def test_untyped_tuples_are_kept_and_lazy_strings_become_text(annotation, value, expected):
     original = repr(value)
     assert repr(received(annotation, value)) == repr(expected)
     assert repr(value) == original
@@ -93,6 +96,35 @@ def test_other_changes_are_refused(annotation, value):
         received(annotation, value)
 
 
+def test_call_by_name_keeps_a_tuple_unless_the_parameter_is_a_list(path):
+    broker = Broker(path)
+
+    @broker.job(name="show")
+    def show(point, numbers: list[int]):
+        return repr((point, numbers))
+
+    with Sandbox():
+        handle = broker.jobs.named("show", queue=show.queue).enqueue((1, 2), numbers=(3,))
+        assert handle.result() == "((1, 2), [3])"
+
+
+def test_arguments_remain_plain_json_and_can_be_edited():
+    codec = CallCodec("job", lambda rows: None, None)
+    call = msgspec.json.decode(codec.encode([[(1, 2)] * 1000], {}))
+    assert call["args"] == [[[1, 2]] * 1000]
+    assert len(msgspec.json.encode(call["tuples"])) < 50
+    call["args"] = [[[1], None, {"a": [2]}]]
+    assert codec.decode(parse_call(msgspec.json.encode(call)))[0] == [[(1,), None, {"a": [2]}]]
+
+
+@pytest.mark.parametrize(
+    "node", [None, 7, "ab", [], [True], [False, 7], [False, {"0": [1, 2, 3]}]]
+)
+def test_invalid_positions_of_tuples_are_ignored(node):
+    body = msgspec.json.encode({"job": "job", "args": [[[1]]], "tuples": [[0, node]]})
+    assert CallCodec("job", lambda rows: None, None).decode(parse_call(body))[0] == [[[1]]]
+
+
 def test_value_that_contains_itself_is_refused():
     value = []
     value.append((value,))
@@ -102,13 +134,13 @@ def test_value_that_contains_itself_is_refused():
 
 def test_rows_are_accepted_unless_they_have_field_names():
     with closing(sqlite3.connect(":memory:")) as database:
-        assert received(Any, database.execute("SELECT 1, 'a'").fetchall()) == [[1, "a"]]
+        assert received(Any, database.execute("SELECT 1, 'a'").fetchall()) == [(1, "a")]
         database.row_factory = sqlite3.Row
         with pytest.raises(InvalidPayload):
             received(Any, database.execute("SELECT 1, 'a'").fetchall())
 
 
-def test_gather_and_schedule_convert_them(path):
+def test_gather_and_schedule_accept_them(path):
     broker, calls = Broker(path), []
     child = broker.job(lambda value: calls.append(repr(value)), name="child")
     parent = broker.job(lambda: gather("all", [child.call((lazystr("a"),))]), name="parent")
@@ -117,10 +149,10 @@ def test_gather_and_schedule_convert_them(path):
         parent.enqueue().result()
         box.advance("1h")
         box.run_until_idle()
-    assert calls == ["['a']", "['b']"]
+    assert calls == ["('a',)", "('b',)"]
 
 
-def test_outbox_converts_them(path, tmp_path):
+def test_outbox_accepts_them(path, tmp_path):
     broker = Broker(path, durability="normal")
     broker.outbox(lambda: sqlite3.connect(tmp_path / "shop.db")).create_table()
     job = broker.job(lambda value: f"got {value!r}", name="job")
@@ -128,4 +160,4 @@ def test_outbox_converts_them(path, tmp_path):
         database.execute("BEGIN")
         handle = job.using(transaction=database).enqueue((lazystr("a"),))
     with broker:
-        assert handle.result(TIMEOUT_S) == "got ['a']"
+        assert handle.result(TIMEOUT_S) == "got ('a',)"

@@ -87,5 +87,5 @@ def test_argument_is_received_or_refused(block):
 
 
 def has_converted_tuple(sent, received):
-    """A tuple in an argument arrives as a list unless its annotation specifies a tuple."""
+    """A tuple in an argument arrives as a list where its annotation specifies a list."""
     return repr(exact_form(sent)).count("'tuple'") > repr(exact_form(received)).count("'tuple'")
