@@ -46,6 +46,7 @@ JOB_MODULES: Final = (
     "embedq.jobs.workflows.unscheduled",
     "embedq.node.named_calls",
     "embedq.storage.disk.wal_damage",
+    "embedq.serialization.item_matching",
     "embedq.storage.fileformat",
     "embedq.storage.postgres.election",
     "embedq.storage.postgres.readonly",

@@ -206,7 +206,7 @@ def test_valid_arguments_need_no_journal(app, monkeypatch):
     def book(ticket: Ticket):
         return ticket.number
 
-    monkeypatch.delattr(Admin, "job_journal")
+    monkeypatch.setattr(Admin, "job_journal", None)
     assert book.enqueue(Ticket(7)).result() == 7
 
 
