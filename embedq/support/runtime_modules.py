@@ -56,7 +56,7 @@ JOB_MODULES: Final = (
     "embedq.support.spark_errors",
     "embedq.workers.hooks.interrupts",
     "embedq.workers.claiming.limit_keys",
-    "embedq.workers.consumer.options",
+    "embedq.workers.consumer.spec_factory",
     "encodings.ascii",
     "encodings.idna",  # for host names
     "grp",

@@ -1,6 +1,6 @@
 """Run consumers on threads, on an asyncio event loop or in worker processes.
 
-`consumer.options` validates a consumer, `manager` starts a pool for it, and `calling.runner`
+`consumer.spec_factory` validates a consumer, `manager` starts a pool for it, and `calling.runner`
 calls its handler.
 
 Modules by subject:

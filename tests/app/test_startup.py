@@ -21,7 +21,7 @@ concurrent.futures.process
 embedq.cli embedq.ipc.client embedq.ipc.host.server embedq.ipc.keys embedq.ipc.protocol
 embedq.jobs embedq.net embedq.spark embedq.web embedq.broker.admin embedq.broker.redaction.redactor
 embedq.storage.backup embedq.storage.postgres embedq.storage.verify psycopg
-embedq.workers.manager embedq.workers.consumer.options embedq.workers.calling.runner
+embedq.workers.manager embedq.workers.consumer.spec_factory embedq.workers.calling.runner
 embedq.workers.consumer.spec
 """.split()
 SCRIPT = """

@@ -125,7 +125,7 @@ def test_third_jvm_death_counts_as_a_failed_attempt(orders):
     from embedq.broker.dispositions import RELEASED, Nack
     from embedq.spark.consumers.harness import SparkHarness
     from embedq.workers.calling.runner import Runner
-    from embedq.workers.consumer.options import make_spec
+    from embedq.workers.consumer.spec_factory import make_spec
 
     errors: list[str] = []
     orders.broker.on("spark_lost", lambda notice: errors.append(str(notice.fields["error"])))

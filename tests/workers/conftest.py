@@ -15,7 +15,7 @@ from embedq.ipc.host.server import Server
 from embedq.message import AttemptRecord
 from embedq.policy import RetryPolicy
 from embedq.storage.rows import DeadRow
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.manager import ConsumerManager
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S

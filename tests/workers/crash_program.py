@@ -14,7 +14,7 @@ from collections.abc import Callable
 from embedq.broker.host import open_engine
 from embedq.policy import QueuePolicy
 from embedq.workers.calling.batches import Batch
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.manager import ConsumerManager
 
 PATH, LOG, KIND, HOW, SLOTS = sys.argv[1:6]

@@ -5,7 +5,7 @@ import threading
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.manager import ConsumerManager
 from tests.workers.process_app import until
 

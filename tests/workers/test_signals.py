@@ -20,7 +20,7 @@ import os, signal, sys, threading
 from embedq.broker.host import open_engine
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.shutdown import Signals, drain_on_signal
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 
 path, grace, kind, own = sys.argv[1], float(sys.argv[2]), sys.argv[3], sys.argv[4]
 if own == "own":

@@ -25,7 +25,7 @@ from embedq.errors import QueueNotFound
 from embedq.node.host_preference import prefer_sidecar
 from embedq.support.printable import escape_controls
 from embedq.telemetry.command_output import flush_printed_lines
-from embedq.workers.consumer.options import PROCESSES_MAX
+from embedq.workers.consumer.spec_factory import PROCESSES_MAX
 from embedq.workers.reporting.console_log import (
     ConsoleHandler,
     ConsoleOptions,

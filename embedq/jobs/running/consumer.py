@@ -19,7 +19,7 @@ from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy, explicit_limit
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.support.lazy_modules import lazy_module
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.consumer.routes import Route
 from embedq.workers.consumer.spec import ConsumerSpec, reference_to
 

@@ -103,7 +103,7 @@ class Consumers:
         Raises:
             InvalidOption: A handler is not importable or uses Spark.
         """
-        from embedq.workers.consumer.options import PROCESSES_MAX, check_int  # noqa: PLC0415
+        from embedq.workers.consumer.spec_factory import PROCESSES_MAX, check_int  # noqa: PLC0415
         from embedq.workers.consumer.spec import reference_to  # noqa: PLC0415
 
         check_int("processes", number, 1, PROCESSES_MAX)

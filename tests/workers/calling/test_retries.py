@@ -10,7 +10,7 @@ import pytest
 from embedq.broker.host import open_engine
 from embedq.clock import VirtualClock
 from embedq.policy import RetryPolicy
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.manager import ConsumerManager
 
 COUNT = 1000

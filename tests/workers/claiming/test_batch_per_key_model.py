@@ -19,7 +19,7 @@ from embedq.ipc.host.progress_recovery import recover_progress
 from embedq.message import ErrorInfo, draft
 from embedq.workers.calling.runner import Runner
 from embedq.workers.claiming.claims import Claimer
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 
 SIZE, PER_KEY, ATTEMPTS = 6, 4, 3
 CAUSE = ErrorInfo("Killed")

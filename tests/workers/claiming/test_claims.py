@@ -6,7 +6,7 @@ from embedq.broker.state import Lease, Waiter
 from embedq.errors import NoHost, StoreBusy, StoreClosed
 from embedq.workers.calling.runner import Runner
 from embedq.workers.claiming.claims import Backoff, Claimer
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 
 
 @pytest.fixture

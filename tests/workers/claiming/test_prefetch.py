@@ -19,7 +19,7 @@ from embedq.ipc.progress.table import SLOTS, ProgressTable
 from embedq.ipc.runtime_dir import resolve_runtime_dir
 from embedq.message import Draft
 from embedq.workers.claiming import prefetch
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from tests.workers.prefetching import BLOCKED, JSON, TOTAL, consumer, deterministic_sizes, env
 from tests.workers.process_app import App, until
 

@@ -17,7 +17,7 @@ from embedq.envelope.lifecycle import Reason
 from embedq.errors import InvalidOption
 from embedq.payload import BYTES, JSON, TEXT
 from embedq.workers.calling.batches import Batch
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 
 
 @dataclass

@@ -7,7 +7,7 @@ import pytest
 from embedq.errors import DuplicateConsumer, InvalidName, InvalidOption
 from embedq.policy import RetryPolicy
 from embedq.workers.calling.batches import Batch
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.consumer.registry import Consumers
 from embedq.workers.consumer.spec import ConsumerSpec
 

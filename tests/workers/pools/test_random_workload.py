@@ -16,7 +16,7 @@ from embedq.broker.host import open_engine
 from embedq.decisions import Reject, Retry
 from embedq.policy import RetryPolicy
 from embedq.workers.calling.batches import Batch
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.outcomes import OutcomePolicy
 from embedq.workers.pools import task_pool, thread_pool

@@ -11,7 +11,7 @@ from embedq.broker.settlement.delivery import Delivery
 from embedq.decisions import Reject
 from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.policy import QueuePolicy, RetryPolicy
-from embedq.workers.consumer.options import make_spec
+from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.manager import ConsumerManager
 from embedq.workers.pools import task_pool
 from tests.polling import async_wait_until
