@@ -6,7 +6,7 @@ import pytest
 
 from embedq import Broker, InvalidOption, Queue
 from embedq.jobs.declaring.job import JobOptions
-from embedq.workers.consumer.option_types import ConsumerOptions, LimitOptions, PoolOptions
+from embedq.workers.consumer.options import ConsumerOptions, LimitOptions, PoolOptions
 
 SHARED = [*PoolOptions.__annotations__, *LimitOptions.__annotations__, "spark"]
 

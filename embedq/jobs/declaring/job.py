@@ -49,7 +49,7 @@ from embedq.support.lazy_modules import lazy_module
 from embedq.support.unknown_names import check_known, explain_attributes
 from embedq.telemetry.log_levels import parse_log_level
 from embedq.telemetry.propagation import Captured, with_headers
-from embedq.workers.consumer.option_types import LimitOptions, PoolOptions
+from embedq.workers.consumer.options import LimitOptions, PoolOptions
 from embedq.workers.consumer.spec_factory import parse_timeout
 from embedq.workers.consumer.signature import inspect_signature, is_async
 

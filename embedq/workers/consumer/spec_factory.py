@@ -14,7 +14,7 @@ from embedq.names import check_group_name, check_queue_name
 from embedq.payload import unsupported_type
 from embedq.policy import RetryPolicy
 from embedq.support.sizes import parse_size
-from embedq.workers.consumer.option_types import ConsumerOptions
+from embedq.workers.consumer.options import ConsumerOptions
 from embedq.workers.consumer.signature import Signature, is_async, read_signature
 from embedq.workers.consumer.spec import PREFETCH_MAX, ConsumerSpec, reference_to
 

@@ -20,7 +20,7 @@ from embedq.app.options import PutOptions, QueueOptions
 from embedq.jobs.declaring.job import EnqueueOptions, JobOptions
 from embedq.support.equivalents import EQUIVALENTS, hints, misspelled
 from embedq.support.unknown_names import FOREIGN_ATTRIBUTES
-from embedq.workers.consumer.option_types import ConsumerOptions
+from embedq.workers.consumer.options import ConsumerOptions
 from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
