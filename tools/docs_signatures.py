@@ -108,12 +108,10 @@ def _definition(name: str, function: Callable[..., object]) -> str:
 
 
 def unpacked_options(function: Callable[..., object]) -> type | None:
-    """Return the TypedDict that declares the `**options` of a function or its overloads."""
-    variants = get_overloads(function) if inspect.isfunction(function) else ()
-    for variant in variants or [function]:
-        if found := re.search(r"Unpack\[(\w+)\]", _definition("", variant)):
-            options: type = _names(function.__module__)[found[1]]
-            return options
+    """Return the TypedDict that declares the `**options` of a function."""
+    if found := re.search(r"Unpack\[(\w+)\]", _definition("", function)):
+        options: type = _names(function.__module__)[found[1]]
+        return options
     return None
 
 

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Final
+from typing import Final, is_typeddict
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 # Runs from a checkout that is not installed, too.
@@ -55,7 +55,7 @@ _INTERNAL: Final = """
     Outbox.connect Outbox.shares_connection Outbox.transfer
     add_consumer bind_spark close_at_exit count dispositions index open_node override put_options
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
-    Jobs.declared Jobs.put Job.result_codec
+    Jobs.declared Jobs.put Job.result_codec Job.consumer_options Job.queue_options
     Job.overridden_options JobContext.is_suspending JobContext.waits JobContext.scheduler
     JobContext.is_main_task Broker.loop Streams.add Streams.wait_until_idle
     Quota.declare Quota.check_cost
@@ -66,19 +66,23 @@ def comments_of(module: ModuleType, class_name: str) -> dict[str, str]:
     """Return the `#:` comments above the fields of a class, by field, each as one line."""
     source = inspect.getsource(module)
     lines = source.splitlines()
-    (wanted,) = (
-        node
-        for node in ast.parse(source).body
-        if isinstance(node, ast.ClassDef) and node.name == class_name
-    )
     found: dict[str, str] = {}
-    for node in wanted.body:
+    for node in _class_definition(source, class_name).body:
         match node:
             case ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]):
                 found[name] = _comment_above(lines, node.lineno - 1)
             case _:
                 continue
     return found
+
+
+def _class_definition(source: str, name: str) -> ast.ClassDef:
+    (definition,) = (
+        node
+        for node in ast.parse(source).body
+        if isinstance(node, ast.ClassDef) and node.name == name
+    )
+    return definition
 
 
 def _comment_above(lines: Sequence[str], index: int) -> str:
@@ -323,14 +327,28 @@ def _described(signature: str, description: str) -> list[str]:
     return [_code(signature), description]
 
 
+def _with_bases(options: type) -> list[type]:
+    """Return the TypedDicts that one inherits from, followed by itself."""
+    # Before Python 3.12, a TypedDict does not record its bases.
+    module = sys.modules[options.__module__]
+    definition = _class_definition(inspect.getsource(module), options.__name__)
+    bases = filter(is_typeddict, (getattr(module, ast.unparse(each)) for each in definition.bases))
+    inherited = [each for base in bases for each in _with_bases(base)]
+    return [*dict.fromkeys(inherited), options]
+
+
 def _option_descriptions(function: Callable[..., object]) -> Iterable[str]:
-    """Yield the `#:` comments of the fields of a function's `**options`, if each has one."""
+    """Yield the `#:` comments of the fields of a function's `**options`.
+
+    The fields of each TypedDict form one list, below the first line of its docstring.
+    """
     if (options := unpacked_options(function)) is None:
         return
-    comments = comments_of(sys.modules[options.__module__], options.__name__)
-    if all(comments.get(name) for name in options.__annotations__):
-        yield f"The fields of `{options.__name__}`:"
-        yield "\n".join(f"* `{name}`: {comment}" for name, comment in comments.items())
+    for each in _with_bases(options):
+        comments = comments_of(sys.modules[each.__module__], each.__name__)
+        if rows := [f"* `{name}`: {comment}" for name, comment in comments.items() if comment]:
+            yield _first_line(each)
+            yield "\n".join(rows)
 
 
 def _api_entry(path: str) -> Iterable[str]:

@@ -1,7 +1,7 @@
 """Run consumers on threads, on an asyncio event loop or in worker processes.
 
-`consumer.spec_factory` validates a consumer, `manager` starts a pool for it, and `calling.runner`
-calls its handler.
+`consumer.options` declares the options of a consumer, `consumer.spec_factory` builds its spec,
+`manager` starts a pool for it, and `calling.runner` calls its handler.
 
 Modules by subject:
 

@@ -125,7 +125,7 @@ def _consumer_info(pools: Sequence[ThreadPool | TaskPool | ProcessPool]) -> Cons
         queue=pool.spec.queue,
         group=pool.spec.group,
         pool=pool.spec.pool_kind,
-        concurrency=getattr(pool, "size", pool.spec.concurrency),
+        concurrency=getattr(pool, "size", pool.spec.pool_options.concurrency),
         running=pool.running,
         stuck=len(stuck),
         pids=tuple(getattr(pool, "pids", ())),

@@ -243,7 +243,7 @@ def consumer_lines(consumers: list[ConsumerSpec]) -> list[str]:
     width = max(len(_subscription(spec)) for spec in consumers)
     return [
         f"consumer  {_subscription(spec):{width}}  {escape_controls(spec.name)}  "
-        f"{spec.concurrency} {_concurrency_unit(spec)}"
+        f"{spec.pool_options.concurrency} {_concurrency_unit(spec)}"
         for spec in consumers
     ]
 
@@ -256,7 +256,7 @@ def _subscription(spec: ConsumerSpec) -> str:
 def _concurrency_unit(spec: ConsumerSpec) -> str:
     kind = "process" if spec.uses_processes else "task" if spec.signature.is_async else "thread"
     many = "processes" if kind == "process" else f"{kind}s"
-    return kind if spec.concurrency == 1 else many
+    return kind if spec.pool_options.concurrency == 1 else many
 
 
 def _json_consumer(spec: ConsumerSpec) -> dict[str, object]:
@@ -265,6 +265,6 @@ def _json_consumer(spec: ConsumerSpec) -> dict[str, object]:
         "queue": spec.queue,
         "group": spec.group,
         "name": spec.name,
-        "concurrency": spec.concurrency,
+        "concurrency": spec.pool_options.concurrency,
         "kind": kind,
     }

@@ -48,5 +48,5 @@ def _body(calls: Sequence[JobCall[Any]]) -> BatchBody:
     counts = Counter(call.job.name for call in calls)
     indexes = {name: index for index, name in enumerate(counts)}
     order = [indexes[call.job.name] for call in calls] if len(counts) > 1 else []
-    ttl_ms = max((call.job.result_ttl_ms for call in calls), default=_EMPTY_TTL_MS)
+    ttl_ms = max((call.job.options.result_ttl_ms for call in calls), default=_EMPTY_TTL_MS)
     return BatchBody(BATCH_JOB, BatchArguments(dict(counts)), ttl_ms, order)

@@ -6,8 +6,9 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from embedq.jobs.declaring.job import AnyJob, JobOptions
+from embedq.jobs.declaring.job import AnyJob
 from embedq.jobs.declaring.naming import name_when_run
+from embedq.jobs.declaring.options import JobOptions
 from embedq.workers.child.worker_context import is_worker
 
 _log = logging.getLogger("embedq.jobs")

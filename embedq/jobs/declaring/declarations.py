@@ -11,8 +11,9 @@ from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, InvalidOption, StorageError, short_repr
 from embedq.jobs.declaring.aliases import ScriptAliases
 from embedq.jobs.declaring.declared import DeclaredJobs
-from embedq.jobs.declaring.job import AnyJob, Job, JobOptions, Producer, inherit_options
+from embedq.jobs.declaring.job import AnyJob, Job, Producer, inherit_options
 from embedq.jobs.declaring.methods import MethodJob, number_instances
+from embedq.jobs.declaring.options import JobOptions
 from embedq.jobs.failure_handlers import FailureHandlers, check_handler
 from embedq.jobs.inspection.unknown import UnknownCallCheck
 from embedq.jobs.interfaces import JobBroker
@@ -122,7 +123,7 @@ class Declarations:
                     _store_default_queues(self._broker.backend, [job])
 
     def _log_level(self, job: AnyJob) -> int | None:
-        return LEVELS.get(job.job_logs or self._broker.holder.settings.job_logs)
+        return LEVELS.get(job.options.job_logs or self._broker.holder.settings.job_logs)
 
     def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> AnyJob:
         """Declare a failure handler for a job name or `EVERY_JOB`. See `Job.on_failure`."""

@@ -28,29 +28,30 @@ from embedq.broker.limits.options import (
     COST_HEADER,
     JOB_HEADER,
     KEY_HEADER,
-    LIMIT_KEY_EXAMPLE,
     excess_message,
     parse_cost,
-    parse_limits,
-    parse_quotas,
 )
-from embedq.clock import parse_duration, to_ms
-from embedq.errors import InvalidOption, LimitExceeded, invalid_value, short_repr
+from embedq.errors import InvalidOption, LimitExceeded, short_repr
 from embedq.jobs.declaring.naming import default_name, name_when_imported
+from embedq.jobs.declaring.options import (
+    JobOptions,
+    OptionsWithoutSpark,
+    ParsedJobOptions,
+    QueueWideOptions,
+    parse_job_options,
+)
 from embedq.jobs.declaring.unique_keys import merge_options
 from embedq.jobs.encoding.codec import CallCodec, with_timeout
 from embedq.jobs.encoding.values import UNTYPED, ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.status import JobStatus
-from embedq.message import Draft, draft
+from embedq.message import Draft
 from embedq.names import check_key, check_queue_name
-from embedq.policy import Duration, RetryPolicy, explicit_limit
+from embedq.policy import Duration, explicit_limit
 from embedq.support.lazy_modules import lazy_module
 from embedq.support.unknown_names import check_known, explain_attributes
-from embedq.telemetry.log_levels import parse_log_level
 from embedq.telemetry.propagation import Captured, with_headers
-from embedq.workers.consumer.options import LimitOptions, PoolOptions
-from embedq.workers.consumer.spec_factory import parse_timeout
+from embedq.workers.consumer.options import parse_timeout
 from embedq.workers.consumer.signature import inspect_signature, is_async
 
 if TYPE_CHECKING:
@@ -67,42 +68,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 _HasSpark_co = TypeVar("_HasSpark_co", covariant=True)
 
-_RESULT_TTL_MAX_S: Final = 36_500 * 86_400
 _SPARK: Final = "spark"
-#: Applies to a job with `at_most_once` until it starts. The limit overrides that of its queue.
-_RETRY_BEFORE_START: Final = RetryPolicy(max_attempts=5)
-
-
-class QueueWideOptions(PoolOptions, total=False):
-    """The options of `Broker.job` that configure the consumer of the job's queue."""
-
-    spark: Callable[[], Any] | None
-
-
-class _PerJobOptions(TypedDict, total=False):
-    """The options of `Broker.job` other than those of the pool and the limits."""
-
-    name: str
-    queue: str
-    retry: RetryPolicy | None
-    timeout: Duration | None
-    at_most_once: bool
-    interruptible: bool
-    priority: int
-    result_ttl: Duration
-    retain: Duration | None
-    store_result: bool
-    job_logs: str | None
-
-
-class OptionsWithoutSpark(PoolOptions, _PerJobOptions, LimitOptions, total=False):
-    """The keyword options of `Broker.job`, for a signature that requires `spark`."""
-
-    limit_key: Callable[..., object] | None
-
-
-class JobOptions(QueueWideOptions, OptionsWithoutSpark, total=False):
-    """The keyword options of `Broker.job`."""
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -180,46 +146,25 @@ class Job(Generic[P, C, R]):
         codec_class: type[CallCodec] = CallCodec,
     ) -> None:
         _check_function(function)
-        check_known("broker.job", options, JobOptions)
+        parsed = parse_job_options(options)
         functools.update_wrapper(self, function)
         self.producer = producer
         self.declarations = declarations
         self.function = function
+        #: The options as the application has written them, and their validated values.
         self.declared_options = options
+        self.options = parsed
         #: False for the declarations of a Django task in the queues that it does not name.
         self.is_default_queue = True
-        name = options["name"] if "name" in options else default_name(function)
-        self.name = check_key(name, "job name")
-        self.queue = options.get("queue", self.name)
+        self.name = parsed.name or check_key(default_name(function), "job name")
+        self.queue = self._declared_queue
         self.is_async = is_async(function)
-        self.retry = _retry_policy(options)
-        self.timeout = parse_timeout(options.get("timeout"))
-        self.at_most_once = options.get("at_most_once", False)
-        self.interruptible = options.get("interruptible", False)
-        self.store_result = options.get("store_result", True)
-        level = options.get("job_logs")
-        #: None means that the broker's setting applies.
-        self.job_logs = None if level is None else parse_log_level(level, "job_logs")
-        self.result_ttl_ms = _result_ttl_ms(options.get("result_ttl", "1d"))
-        self.consumer_options: dict[str, Any] = {
-            key: value
-            for key, value in options.items()
-            if key in QueueWideOptions.__annotations__ and value is not None
-        }
-        self.queue_options = {"retain": options["retain"]} if "retain" in options else {}
-        self.quotas = parse_quotas(options.get("quota"))
-        self.limits = parse_limits(
-            quotas=[each.name for each in self.quotas],
-            cost=options.get("cost"),
-            rate=options.get("rate"),
-            rate_per_key=options.get("rate_per_key"),
-            concurrency_per_key=options.get("concurrency_per_key"),
-            scope=(JOB_HEADER, self.name),
-            computed_key=options.get("limit_key") is not None,
-            fair=options.get("fair", False),
+        self.limits = parsed.delivery_limits(
+            scope=(JOB_HEADER, self.name), computed_key=parsed.limit_key is not None
         )
-        self._limit_key = _checked_limit_key(options.get("limit_key"))
-        self._options = _default_put_options(options)
+        #: The `limit_key` option, unless `using` has replaced it.
+        self._limit_key = parsed.limit_key
+        self._message_options = _default_put_options(parsed)
         #: The `transaction` option of `using`.
         self.transaction: object = None
         #: The `timeout` option of `using` as JSON, if it was passed.
@@ -289,7 +234,7 @@ class Job(Generic[P, C, R]):
                 for each attempt of the call, and None removes it.
         """
         check_known("job.using", options, EnqueueOptions)
-        if self.at_most_once:
+        if self.options.at_most_once:
             options.pop("max_attempts", None)
         changed = self.__copy__()
         changed.transaction = options.pop("transaction", self.transaction)
@@ -300,7 +245,8 @@ class Job(Generic[P, C, R]):
             changed._call_timeout = msgspec.Raw(msgspec.json.encode(seconds))  # noqa: SLF001
         if (queue := options.pop("queue", None)) is not None:
             changed.queue = self._checked_queue(queue)
-        changed._options = merge_options(self._options, options, self.name, self.codec.instance)  # noqa: SLF001
+        merged = merge_options(self._message_options, options, self.name, self.codec.instance)
+        changed._message_options = merged  # noqa: SLF001
         return changed
 
     def _checked_queue(self, queue: str) -> str:
@@ -318,7 +264,21 @@ class Job(Generic[P, C, R]):
 
     @property
     def _declared_queue(self) -> str:
-        return self.declared_options.get("queue", self.name)
+        return self.options.queue or self.name
+
+    @property
+    def consumer_options(self) -> dict[str, Any]:
+        """The arguments that the job passes to the consumer of its queue."""
+        return {
+            name: value
+            for name, value in self.declared_options.items()
+            if name in QueueWideOptions.__annotations__ and value is not None
+        }
+
+    @property
+    def queue_options(self) -> dict[str, Any]:
+        """The arguments that the job passes to `Broker.queue`."""
+        return {"retain": self.options.retain} if "retain" in self.declared_options else {}
 
     @overload
     def on_failure(self, handler: Callable[[JobStatus], Any], /) -> Job[[JobStatus], Any, Any]: ...
@@ -375,23 +335,23 @@ class Job(Generic[P, C, R]):
     @property
     def result_codec(self) -> ValueCodec:
         """The codec for the stored result."""
-        return self.codec.result if self.store_result else UNTYPED
+        return self.codec.result if self.options.store_result else UNTYPED
 
     def put_options(
         self, args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Mapping[str, Any]:
         """Return the options of `Queue.put` for a call."""
         if not self.limits and self._limit_key is None:
-            return self._options
-        headers = {**(self._options.get("headers") or {}), JOB_HEADER: self.name}
+            return self._message_options
+        headers = {**(self._message_options.get("headers") or {}), JOB_HEADER: self.name}
         if (key := self.limit_key_of(args, kwargs)) is not None:
             headers[KEY_HEADER] = key
-        if (declared := self.declared_options.get("cost")) is not None:
+        if (declared := self.options.cost) is not None:
             cost = self.cost_of(args, kwargs)
             self._check_cost(cost, headers.get(KEY_HEADER, ""))
             if callable(declared):
                 headers[COST_HEADER] = str(cost)
-        return {**self._options, "headers": headers}
+        return {**self._message_options, "headers": headers}
 
     def _check_cost(self, cost: int, key: str) -> None:
         """Refuse a call that no period of a rate could admit."""
@@ -402,13 +362,15 @@ class Job(Generic[P, C, R]):
                     f"job {self.name!r} cannot run: {excess_message(cost, rate, '')}",
                     hint="split the work into smaller calls, or raise the rate",
                 )
-        for quota in self.quotas:
+        for quota in self.options.quotas:
             quota.check_cost(cost, key, self.name)
 
     def overridden_options(self) -> list[str]:
         """Return the options of `using` that differ from the declaration, except `limit_key`."""
-        declared = _default_put_options(self.declared_options)
-        names = [name for name, value in self._options.items() if declared.get(name) != value]
+        declared = _default_put_options(self.options)
+        names = [
+            name for name, value in self._message_options.items() if declared.get(name) != value
+        ]
         if self.queue != self._declared_queue:
             names.append("queue")
         if self._call_timeout is not None:
@@ -425,7 +387,7 @@ class Job(Generic[P, C, R]):
 
     def cost_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> int:
         """Return the cost of a call."""
-        if not callable(cost := self.declared_options.get("cost")):
+        if not callable(cost := self.options.cost):
             return 1 if cost is None else parse_cost(cost)
         result = self._call_option("cost", cost, args, kwargs)
         return parse_cost(result, f"the cost of a call of job {self.name!r}")
@@ -539,48 +501,14 @@ def _check_function(function: object) -> None:
         raise InvalidOption(message, hint=hint, argument="function")
 
 
-def _checked_limit_key(value: object) -> Callable[..., object] | None:
-    if value is None or callable(value):
-        return value
-    hint = f"write {LIMIT_KEY_EXAMPLE}"
-    raise invalid_value("limit_key", value, "a function of the job's arguments", hint)
-
-
-def _result_ttl_ms(value: Duration) -> int:
-    seconds = parse_duration(value, "result_ttl")
-    if not 1 <= seconds <= _RESULT_TTL_MAX_S:
-        hint = "use store_result=False to discard the return value"
-        raise invalid_value("result_ttl", value, "between 1 second and 36500 days", hint)
-    return to_ms(seconds)
-
-
-def _retry_policy(options: JobOptions) -> RetryPolicy | None:
-    retry = options.get("retry")
-    if not options.get("at_most_once"):
-        return retry
-    if isinstance(retry, RetryPolicy) and retry.max_attempts != 1:
-        raise InvalidOption(
-            "at_most_once=True allows one attempt, but retry has "
-            f"max_attempts={retry.max_attempts!r}",
-            hint="remove retry=, or override an inherited policy with retry=None; a step with "
-            "step.using(retry=...) can run several times, so it must be safe to repeat",
-            argument="retry",
-        )
-    return _RETRY_BEFORE_START
-
-
-def _default_put_options(options: JobOptions) -> dict[str, Any]:
+def _default_put_options(options: ParsedJobOptions) -> dict[str, Any]:
     found: dict[str, Any] = {}
-    if "priority" in options:
-        found["priority"] = draft(b"", priority=options["priority"]).priority
-    retry: object = options.get("retry")
-    if isinstance(retry, RetryPolicy):
-        # The message stores the limit, so it applies even if no worker has declared the job.
-        if explicit_limit(retry) is not None and not options.get("at_most_once"):
-            found["max_attempts"] = retry.max_attempts
-    elif retry is not None:
-        hint = "write retry=RetryPolicy(max_attempts=3)"
-        raise invalid_value("retry", retry, "a RetryPolicy", hint)
+    if options.priority is not None:
+        found["priority"] = options.priority
+    retry = options.retry
+    # The message stores the limit, so it applies even if no worker has declared the job.
+    if retry is not None and explicit_limit(retry) is not None and not options.at_most_once:
+        found["max_attempts"] = retry.max_attempts
     return found
 
 

@@ -19,9 +19,9 @@ from embedq.jobs.logs.sender import LogSender
 from embedq.policy import RetryPolicy, explicit_limit
 from embedq.storage.read.jobs import JOB_GROUP
 from embedq.support.lazy_modules import lazy_module
-from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.consumer.routes import Route
 from embedq.workers.consumer.spec import ConsumerSpec, reference_to
+from embedq.workers.consumer.spec_factory import make_spec
 
 if TYPE_CHECKING:
     from embedq.jobs.running import dispatch, enclosure
@@ -72,7 +72,7 @@ class JobRouter:
         job = self._jobs.get(name)
         if job is None and (job := self._import(name)) is None:
             return None
-        route, retry = self._routes.get(job), self._effective_retry(job.retry)
+        route, retry = self._routes.get(job), self._effective_retry(job.options.retry)
         if route is None or route.retry is not retry:  # the queue can be declared again
             route = self._routes[job] = self._make_route(job, retry)
         return route
@@ -113,7 +113,7 @@ class JobRouter:
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
         return {
-            name: explicit_limit(job.retry)
+            name: explicit_limit(job.options.retry)
             for name, job in dict(self._jobs).items()  # another thread may declare a job
         }
 
@@ -126,7 +126,7 @@ class JobRouter:
         return Route(
             call,
             is_async,
-            job.timeout,
+            job.options.timeout,
             retry,
             strict_timeout=True,
             job=job.name,
@@ -134,7 +134,7 @@ class JobRouter:
                 job, self._redactor, level, self._log_sender, is_async=is_async
             ),
             stores_logs=level is not None,
-            interruptible=job.interruptible,
+            interruptible=job.options.interruptible,
         )
 
 
@@ -177,9 +177,9 @@ def consumer_spec(
     if options.get("pool") == "process":
         for job in members:
             reference_to(job.function, queue, JOB_GROUP, job.name)
-    policy = members[0].retry
+    policy = members[0].options.retry
     is_shared = all(
-        job.retry == policy and explicit_limit(job.retry) == explicit_limit(policy)
+        job.options.retry == policy and explicit_limit(job.options.retry) == explicit_limit(policy)
         for job in members
     )
     is_async = all(job.is_async for job in members)
@@ -189,7 +189,7 @@ def consumer_spec(
         group=JOB_GROUP,
         name=queue if any(job.name == queue for job in members) else f"{queue} jobs",
         retry=policy if is_shared else None,
-        timeout=min((job.timeout for job in members if job.timeout), default=None),
+        timeout=min((job.options.timeout for job in members if job.options.timeout), default=None),
         **options,
     )
     spec.router = JobRouter(spec, members, jobs, log_level)
@@ -199,7 +199,7 @@ def consumer_spec(
     if len(members) == 1:  # also limit calls without the job header, such as a network client's
         limits = [replace(limit, scope=None) for limit in limits]
     spec.limits = tuple(limits)
-    spec.quotas = tuple(dict.fromkeys(quota for job in members for quota in job.quotas))
+    spec.quotas = tuple(dict.fromkeys(quota for job in members for quota in job.options.quotas))
     return spec
 
 

@@ -70,7 +70,7 @@ def run_job(  # noqa: C901, PLR0912  # a helper would add a call to every job
             raise
         if job.takes_spark:
             job.bind_spark(spark, args, kwargs)
-        if job.at_most_once and run == 1:  # a further run only restarts a replay
+        if job.options.at_most_once and run == 1:  # a further run only restarts a replay
             record_start(delivery)
     except Exception as error:
         record_start_error(delivery, error)
@@ -136,7 +136,7 @@ async def arun_job(  # noqa: C901, PLR0912
             except (Exception, SystemExit) as error:
                 await asyncio.to_thread(_reject_arguments, job, call, delivery, error)
                 raise
-            if job.at_most_once and run == 1:
+            if job.options.at_most_once and run == 1:
                 await arecord_start(delivery)
     except Exception as error:
         record_start_error(delivery, error)
@@ -309,13 +309,15 @@ def _disposition(
     if isinstance(value, DeliveryOutcome):
         raise value
     result = b"null"
-    if job.store_result:
+    if job.options.store_result:
         result = encode_result(job.codec.result, value, job.codec.result_name)
         if SEPARATOR in result and is_mismatch(result):
             if delivery.cancelled.requested == "timeout":  # the value is probably a fallback
                 raise StaleLease("the attempt has timed out")
             _warn_of_unreadable(job, delivery, redactor, result)
-    return AckWithResult((job.name, result, started_ms, job.result_ttl_ms), int(seconds * 1e6))
+    return AckWithResult(
+        (job.name, result, started_ms, job.options.result_ttl_ms), int(seconds * 1e6)
+    )
 
 
 def _warn_of_unreadable(

@@ -95,7 +95,9 @@ class Enclosure:
             raise StaleLease(f"job {delivery.id} was interrupted by a shutdown")
         job = self._job
         run_ms = max(0, delivery.backend.now_ms() - started_ms)
-        return AckWithResult((job.name, NO_RESULT, started_ms, job.result_ttl_ms), run_ms * 1000)
+        return AckWithResult(
+            (job.name, NO_RESULT, started_ms, job.options.result_ttl_ms), run_ms * 1000
+        )
 
     def _enter(self, delivery: Delivery[Any]) -> tuple[HookContext, RunLog | None]:
         CURRENT_JOB.set(None)  # in the sandbox, a job that waits for a result runs other jobs

@@ -38,9 +38,9 @@ from embedq.support.printable import escape_controls
 from embedq.support.spark_errors import headline
 from embedq.workers.calling.harness import HarnessRunner
 from embedq.workers.calling.invocation import Invocation, Settlements
-from embedq.workers.consumer.spec_factory import make_spec, spark_harness
 from embedq.workers.consumer.signature import describe_handler
 from embedq.workers.consumer.spec import ConsumerSpec
+from embedq.workers.consumer.spec_factory import make_spec, spark_harness
 from embedq.workers.outcomes import describe_error
 from embedq.workers.services import Service, ServiceThread
 

@@ -121,9 +121,11 @@ class Runner:
     def read_policy(self) -> None:
         """Read the retry policy, which a later declaration of the queue can change."""
         spec = self.spec
-        policy = spec.effective_retry(spec.retry)
+        policy = spec.effective_retry(spec.options.retry)
         self.outcomes = OutcomePolicy(policy, self._rng, self.backend.limits)
-        self._route = Route(spec.signature.call, spec.signature.is_async, spec.timeout, policy)
+        self._route = Route(
+            spec.signature.call, spec.signature.is_async, spec.options.timeout, policy
+        )
 
     @property
     def known_group(self) -> KnownGroup:
@@ -283,7 +285,7 @@ class Runner:
 
     def decode_arguments(self, invocation: Invocation) -> tuple[Any, Any] | None:
         """Return (body or batch, delivery), or None if no message could be decoded."""
-        if self.spec.batch is not None:
+        if self.spec.options.batch is not None:
             return self._decode_batch(invocation)
         (lease,) = invocation.leases
         delivery: Delivery[Any] | None = (
@@ -461,7 +463,11 @@ class Runner:
     def needs_monitoring(self) -> bool:
         """Whether running handlers need periodic timeout or lease checks."""
         spec = self.spec
-        return spec.timeout is not None or self._wants_delivery or spec.batch is not None
+        return (
+            spec.options.timeout is not None
+            or self._wants_delivery
+            or spec.options.batch is not None
+        )
 
     def report_timeout(self, invocation: Invocation) -> None:
         """Emit `handler_timeout`."""
@@ -542,7 +548,7 @@ class Runner:
             dispositions = invocation.batch.dispositions(
                 attempt_infos, self.outcomes, lambda index: default(leases[index])
             )
-            if self.spec.batch_per_key > 1:
+            if self.spec.options.batch_per_key > 1:
                 invocation.batch.release_successors(leases, dispositions)
         settlements = [
             (lease, self._reportable(each, leases))

@@ -45,9 +45,9 @@ def timeouts_of(spec: ConsumerSpec) -> Timeouts:
             ("", each.job or ""): declare(each.timeout or math.inf, each.retry) for each in routes
         }
     # The host cannot tell which of a group's consumers in this process has a message.
-    longest = max(spec.members or [spec], key=lambda each: each.timeout or math.inf)
-    retry = longest.effective_retry(longest.retry)
-    return {(spec.queue, spec.group): declare(longest.timeout, retry)}
+    longest = max(spec.members or [spec], key=lambda each: each.options.timeout or math.inf)
+    retry = longest.effective_retry(longest.options.retry)
+    return {(spec.queue, spec.group): declare(longest.options.timeout, retry)}
 
 
 class Notifier:

@@ -36,7 +36,7 @@ def use_queue_retry(spec: ConsumerSpec, described: dict[str, Any]) -> None:
         }
         policy = values.pop("type")[0](**values)
     except Exception:  # noqa: BLE001  # it imports the modules of the exception classes
-        if spec.retry is None and spec.queue_retry() is None:
+        if spec.options.retry is None and spec.queue_retry() is None:
             logging.getLogger("embedq.workers").warning(
                 "queue %r: worker processes use the default backoff and retry every error, "
                 "because they cannot import a class of the queue's retry policy; define it at "

@@ -11,6 +11,7 @@ from embedq.platform.pipes import PipeEnd
 from embedq.workers.child.main_module import MainModule
 from embedq.workers.child.origin import Origin
 from embedq.workers.consumer.groups import KnownGroup
+from embedq.workers.consumer.options import ParsedPoolOptions
 from embedq.workers.consumer.spec import HandlerReference
 from embedq.workers.hooks.hooks import HookReference
 from embedq.workers.integrations import django_databases
@@ -23,15 +24,14 @@ from embedq.workers.reporting.console_log import (
 
 
 class WorkerConfig(NamedTuple):
-    """The startup arguments of a worker. `max_messages` and `max_rss` trigger recycling."""
+    """The startup arguments of a worker."""
 
     path: str
     reference: HandlerReference
     name: str
     session: bytes
     parent_session: bytes
-    max_messages: int | None = None
-    max_rss: int | None = None  # bytes
+    pool_options: ParsedPoolOptions = ParsedPoolOptions()
     setup: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
     key_file: str | None = None  # set if `path` is a TCP address

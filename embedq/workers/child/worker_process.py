@@ -183,14 +183,15 @@ class Worker:
         def fetch(settlements: Settlements, limit: int) -> Fetch:
             return backend.fetch(cast("RemoteGroup", runner.group), settlements, limit)
 
-        has_limits = self._config.max_messages or self._config.max_rss
+        pool_options = self._config.pool_options
+        has_limits = pool_options.max_messages or pool_options.max_rss
         return SerialExecutor(
             runner,
             self._status,
             self._halted,
             self._loop,
             # Pipelining holds two claims, which would exceed an explicit `prefetch`.
-            fetch=fetch if spec.prefetch is None else None,
+            fetch=fetch if spec.pool_options.prefetch is None else None,
             limits=WorkerLimits(self._config, self._sender) if has_limits else None,
             on_close=self._report_stopping,
             on_replace=self._request_replacement,
@@ -316,7 +317,7 @@ class SerialExecutor:
         self._on_replace = on_replace
         self._replacement = ReplacementPolicy()
         self._wake_pool = wake_pool
-        self._poll_s = poll_interval(self.spec.timeout)
+        self._poll_s = poll_interval(self.spec.options.timeout)
         self._waiter = Waiter()
         self._claimer = Claimer(
             runner,

@@ -178,8 +178,8 @@ class Claimer:
                 buffer.pipeline(plan, self._fetch)
             return ()
         settlements = buffer.collect_after_flush()
-        if self._runner.spec.batch is not None:
-            return self.claim_batch(settlements, self._runner.spec.batch)
+        if self._runner.spec.options.batch is not None:
+            return self.claim_batch(settlements, self._runner.spec.options.batch)
         releases, settlements = split_releases(settlements)
         if releases:
             buffer.add(settlements)
@@ -224,7 +224,7 @@ class Claimer:
 
     def claim_batch(self, settlements: Settlements, size: int) -> Sequence[Lease]:
         """Settle, then collect up to `size` messages until one has waited for `linger`."""
-        backend, linger = self._runner.backend, self._runner.spec.linger
+        backend, linger = self._runner.backend, self._runner.spec.options.linger
         claimed = self.settle_and_claim(settlements, size)
         leases = list(claimed)
         rules = LingerRules(self._runner.spec, self._runner.outcomes.policy, self._rate_delays)
@@ -284,8 +284,8 @@ class Claimer:
 
 def key_tails(runner: Runner, leases: Sequence[Lease]) -> list[KeyTail]:
     """Return the last lease of each ordering key that may have more messages in a batch."""
-    per_key = runner.spec.batch_per_key
-    if per_key == 1 or len(leases) == runner.spec.batch:
+    per_key = runner.spec.options.batch_per_key
+    if per_key == 1 or len(leases) == runner.spec.options.batch:
         return []
     if runner.spec.limits:
         if runner.per_key_warning.acquire(blocking=False):

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from embedq.broker.backend import Backend
 from embedq.broker.limits.options import FAILED_COST, parse_cost
@@ -59,7 +58,9 @@ class LimitKeyService(ServiceFactory):
             decoded = decode(kind, body, spec.body_type)
         except Exception:  # noqa: BLE001 - validators are application code
             return "", 1  # the attempt reports the invalid body
-        cost: Callable[[Any], object] = spec.cost or (lambda _: 1)
+        cost = spec.options.cost
+        if not callable(cost):
+            return "", 1
         try:
             return "", parse_cost(cost(decoded), "the result of the cost function")
         except Exception:  # noqa: BLE001 - logged

@@ -36,10 +36,10 @@ class LingerRules(NamedTuple):
 
     def remaining_s(self, batch: Sequence[Lease], limit_s: float, now_ms: int) -> float:
         """Return how long the batch may wait before the next check, up to `limit_s`."""
-        if (from_put_s := self.spec.linger - _longest_wait_s(batch, now_ms)) > 0:
+        if (from_put_s := self.spec.options.linger - _longest_wait_s(batch, now_ms)) > 0:
             return min(limit_s, from_put_s)
         from_put = [each for each in batch if not self._counts_from_claim(each, now_ms)]
-        remaining_s = min(limit_s, self.spec.linger - _longest_wait_s(from_put, now_ms))
+        remaining_s = min(limit_s, self.spec.options.linger - _longest_wait_s(from_put, now_ms))
         if remaining_s <= 0 or not self.has_rate:
             return remaining_s
         delays = self.rate_delays()
@@ -47,7 +47,9 @@ class LingerRules(NamedTuple):
             return remaining_s
         # Only retries still wait, for other retries that are not due yet.
         first_attempts = [each for each in batch if each.attempt == 1]
-        remaining_s = min(remaining_s, self.spec.linger - _longest_wait_s(first_attempts, now_ms))
+        remaining_s = min(
+            remaining_s, self.spec.options.linger - _longest_wait_s(first_attempts, now_ms)
+        )
         if delays.any_s < remaining_s:
             return remaining_s
         return 0.0
@@ -58,7 +60,7 @@ class LingerRules(NamedTuple):
         """Return whether a late attempt would join a batch that waits only to collect others."""
         if all(self._is_early_attempt(each, now_ms) for each in claimed):
             return False
-        return _longest_wait_s(batch, now_ms) > self.spec.linger
+        return _longest_wait_s(batch, now_ms) > self.spec.options.linger
 
     def _counts_from_claim(self, lease: Lease, now_ms: int) -> bool:
         if lease.attempt == 1 and not self.has_rate:
@@ -74,7 +76,7 @@ class LingerRules(NamedTuple):
     def _is_early_attempt(self, lease: Lease, now_ms: int) -> bool:
         """Return whether attempts and time remain for the message if a collected batch fails."""
         message = lease.message
-        age_s = (now_ms - message.put_at) / 1000 + self.spec.linger
+        age_s = (now_ms - message.put_at) / 1000 + self.spec.options.linger
         if self.policy.max_age is not None and age_s > self.policy.max_age / 2:
             return False
         if message.expires is not None and age_s > (message.expires - message.put_at) / 1000 / 2:

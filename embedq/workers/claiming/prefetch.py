@@ -39,7 +39,7 @@ from embedq.support.wakeup import Wakeup
 from embedq.workers.calling.invocation import Settlements
 from embedq.workers.calling.runner import Runner, count_released
 from embedq.workers.claiming.permit_window import PermitWindow
-from embedq.workers.consumer.spec import PREFETCH_MAX
+from embedq.workers.consumer.options import PREFETCH_MAX
 from embedq.workers.supervision import MAX_BACKOFF_S, MIN_BACKOFF_S, supervised_thread
 
 if TYPE_CHECKING:
@@ -184,16 +184,20 @@ class PrefetchBuffer:
         rates = [each for each in spec.limits if spec.may_have_rate(each)]
         # Only the first message of a claim can have a rate, and it must start immediately.
         all_have_rates = any(each.scope is None for each in rates)
-        disabled = spec.batch is not None or spec.harness is not None or all_have_rates
+        disabled = spec.options.batch is not None or spec.harness is not None or all_have_rates
         # A pipelined claim skips the limit keys of the waiting messages, which changes the order.
-        keeps_order = bool(spec.limits) and spec.prefetch is None and spec.concurrency == 1
+        keeps_order = (
+            bool(spec.limits)
+            and spec.pool_options.prefetch is None
+            and spec.pool_options.concurrency == 1
+        )
         # `Quota.set` can add a rate at any time.
         self._may_pipeline = not (rates or keeps_order or spec.quotas)
-        self._maximum = 1 if disabled else spec.prefetch or PREFETCH_MAX
+        self._maximum = 1 if disabled else spec.pool_options.prefetch or PREFETCH_MAX
         #: Whether the default applies, which needs a progress table that may not exist yet.
-        self._awaits_table = spec.prefetch is None and not self.tracker.is_recoverable
+        self._awaits_table = spec.pool_options.prefetch is None and not self.tracker.is_recoverable
         #: By default, a consumer does not prefetch where that could change what is stored.
-        self._strict = spec.prefetch is None
+        self._strict = spec.pool_options.prefetch is None
         self._lock = new_lock()
         #: Held during a flush, so that the next claim cannot overtake the released messages.
         self._flush_lock = new_lock()
@@ -305,7 +309,7 @@ class PrefetchBuffer:
 
     def _count_prefetchable(self, leases: Sequence[Lease]) -> int:
         """Count the messages before the first one that must be claimed on its own."""
-        is_serial = self._runner.spec.concurrency == 1
+        is_serial = self._runner.spec.pool_options.concurrency == 1
         default_attempts = leases[0].group.lowest_max_attempts if leases else 0
         for count, lease in enumerate(leases):
             is_plain = lease.entry is None and lease.message.max_attempts is None

@@ -15,6 +15,7 @@ from embedq.broker.redaction.redaction import Redact
 from embedq.errors import DuplicateConsumer, EmbedqError, InvalidOption
 from embedq.limits import LIMITS, Limits
 from embedq.support.locks import new_lock
+from embedq.workers.consumer.options import check_int
 from embedq.workers.consumer.signature import describe_handler
 from embedq.workers.hooks.hooks import Hooks
 from embedq.workers.services import Service, ServiceFactory, ServiceThread
@@ -75,7 +76,7 @@ class Consumers:
             previous = [known for known in members if _replaces(spec, known)]
             others = [known for known in members if not _replaces(spec, known)]
             for other in others:
-                if not (spec.compete and other.compete):
+                if not (spec.options.compete and other.options.compete):
                     raise _duplicate(spec, other)
             used = {other.ordinal for other in others if _identity(other) == _identity(spec)}
             spec.ordinal = min(set(range(len(used) + 1)) - used)
@@ -103,8 +104,8 @@ class Consumers:
         Raises:
             InvalidOption: A handler is not importable or uses Spark.
         """
-        from embedq.workers.consumer.spec_factory import PROCESSES_MAX, check_int  # noqa: PLC0415
         from embedq.workers.consumer.spec import reference_to  # noqa: PLC0415
+        from embedq.workers.consumer.spec_factory import PROCESSES_MAX  # noqa: PLC0415
 
         check_int("processes", number, 1, PROCESSES_MAX)
         with self._lock:
@@ -118,9 +119,7 @@ class Consumers:
                             argument="processes",
                         )
                     reference_to(spec.function, spec.queue, spec.group, spec.name)
-                members[:] = [
-                    replace(spec, uses_processes=True, concurrency=number) for spec in members
-                ]
+                members[:] = [_in_processes(spec, number) for spec in members]
 
     def __iter__(self) -> Iterator[ConsumerSpec]:
         with self._lock:
@@ -162,6 +161,11 @@ def _fairness_problem(backend: Backend, spec: ConsumerSpec) -> str | None:
     return "a worker without fair=True has started; declare it in every worker and restart one"
 
 
+def _in_processes(spec: ConsumerSpec, number: int) -> ConsumerSpec:
+    pool_options = replace(spec.pool_options, pool="process", concurrency=number)
+    return replace(spec, pool_options=pool_options)
+
+
 def _qualified_name(function: object) -> tuple[str | None, str | None]:
     return getattr(function, "__module__", None), getattr(function, "__qualname__", None)
 
@@ -174,7 +178,9 @@ def _replaces(new: ConsumerSpec, old: ConsumerSpec) -> bool:
     """Whether `new` replaces `old`. An application factory registers a new object's method."""
     if _is_same_handler(old.function, new.function):
         return True
-    return not (new.compete or old.compete) and _has_same_name(old.function, new.function)
+    return not (new.options.compete or old.options.compete) and _has_same_name(
+        old.function, new.function
+    )
 
 
 def _has_same_name(one: object, other: object) -> bool:
@@ -196,7 +202,7 @@ def _is_same_handler(one: Callable[..., object], other: Callable[..., object]) -
 
 def _duplicate(spec: ConsumerSpec, other: ConsumerSpec) -> DuplicateConsumer:
     hint = None
-    if spec.compete != other.compete:
+    if spec.options.compete != other.options.compete:
         hint = "set compete=True on both consumers to share the messages"
     return DuplicateConsumer(
         f"group {spec.group!r} of queue {spec.queue!r} already has the consumer "

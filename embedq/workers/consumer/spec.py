@@ -14,6 +14,7 @@ from embedq.errors import InvalidOption
 from embedq.platform import is_frozen
 from embedq.policy import RetryPolicy, explicit_limit
 from embedq.support.imports import imported_module
+from embedq.workers.consumer.options import ParsedConsumerOptions, ParsedPoolOptions
 from embedq.workers.consumer.signature import Signature, describe_handler
 
 if TYPE_CHECKING:
@@ -21,43 +22,27 @@ if TYPE_CHECKING:
     from embedq.workers.calling.harness import Harness
     from embedq.workers.consumer.routes import Router
 
-#: The maximum number of messages that one claim prefetches.
-PREFETCH_MAX: Final = 512
 _DEFAULT_RETRY: Final = RetryPolicy()
 _MOVE_HINT = "move it to the top level of a module, where another process can import it"
 
 
 class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
-    """The validated options of one consumer, built by `make_spec`.
-
-    The fields mirror the arguments of `Queue.consumer`, with durations in seconds and sizes in
-    bytes. `type` is the queue's body type.
-    """
+    """A handler with its validated options, built by `make_spec`."""
 
     queue: str
     group: str
     name: str
     function: Callable[..., object]
     signature: Signature
+    #: The body type of the queue.
     type: object = None
-    concurrency: int = 1
-    timeout: float | None = None
-    batch: int | None = None
-    batch_per_key: int = 1
-    linger: float = 0.0
-    prefetch: int | None = None
+    options: ParsedConsumerOptions
+    pool_options: ParsedPoolOptions
+    #: The limits and quotas of the consumer, or of all jobs of its queue.
     limits: tuple[DeliveryLimit, ...] = ()
     quotas: tuple[DeclaredQuota, ...] = ()
-    #: The `cost` option, if it is a function.
-    cost: Callable[..., object] | None = None
-    retry: RetryPolicy | None = None
-    compete: bool = False
-    uses_processes: bool = False
-    max_messages: int | None = None
-    max_rss: int | None = None
-    max_age: float | None = None
     harness: Harness | None = None
-    #: With a router, `timeout` is the shortest timeout of the routes.
+    #: With a router, `options.timeout` is the shortest timeout of the routes.
     router: Router | None = None
     #: The names of the jobs whose default queue this is, or None for a plain consumer.
     jobs: tuple[str, ...] | None = None
@@ -95,7 +80,7 @@ class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
 
     def group_attempt_limit(self) -> int | None:
         """Return the attempt limit that the broker's consumers set for the group."""
-        limits = (explicit_limit(each.retry) for each in reversed(self.members or [self]))
+        limits = (explicit_limit(each.options.retry) for each in reversed(self.members or [self]))
         return next((each for each in limits if each is not None), None)
 
     def attempt_limits(self) -> tuple[int | None, dict[str, int | None]]:
@@ -107,6 +92,11 @@ class ConsumerSpec(msgspec.Struct, eq=False, kw_only=True):
     def body_type(self) -> object:
         """The handler's body annotation, or the queue's type if there is none."""
         return self.type if self.signature.type is None else self.signature.type
+
+    @property
+    def uses_processes(self) -> bool:
+        """Whether the handler runs in worker processes."""
+        return self.pool_options.pool == "process"
 
     @property
     def uses_loop(self) -> bool:

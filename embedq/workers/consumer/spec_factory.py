@@ -1,35 +1,32 @@
-"""Validation of the options of a consumer."""
+"""Builds the `ConsumerSpec` of a handler, and checks that its options fit together."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from datetime import timedelta
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from embedq.broker.limits.options import parse_limits, parse_quotas
-from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, invalid_value, short_repr
-from embedq.limits import LIMITS
-from embedq.names import check_group_name, check_queue_name
+from embedq.errors import InvalidOption, invalid_value
+from embedq.names import check_queue_name
 from embedq.payload import unsupported_type
-from embedq.policy import RetryPolicy
-from embedq.support.sizes import parse_size
-from embedq.workers.consumer.options import ConsumerOptions
+from embedq.workers.consumer.options import (
+    ConsumerOptions,
+    ParsedConsumerOptions,
+    ParsedPoolOptions,
+    PoolOptions,
+    check_int,
+    invalid_option,
+    parse_options,
+)
 from embedq.workers.consumer.signature import Signature, is_async, read_signature
-from embedq.workers.consumer.spec import PREFETCH_MAX, ConsumerSpec, reference_to
+from embedq.workers.consumer.spec import ConsumerSpec, reference_to
 
 if TYPE_CHECKING:
     from embedq.workers.calling.harness import Harness
-
-Duration = str | float | timedelta
 
 #: The maximum number of threads per consumer.
 THREADS_MAX: Final = 1_000
 #: The maximum number of asyncio tasks per consumer.
 TASKS_MAX: Final = 10_000
-_LINGER_MAX_S: Final = 3600.0
-_AGE_MIN_S: Final = 1.0
-_RSS_MIN: Final = 32 << 20
 #: The maximum number of worker processes per consumer.
 PROCESSES_MAX: Final = 256
 _UNTYPED: Final = (None, object, Any)
@@ -40,7 +37,7 @@ def make_spec(
     *,
     queue: str,
     type: object = None,
-    **options: Unpack[ConsumerOptions],
+    **arguments: Unpack[ConsumerOptions],
 ) -> ConsumerSpec:
     """Validate a consumer's options and inspect its handler.
 
@@ -50,72 +47,40 @@ def make_spec(
         InvalidOption: An option or the handler is invalid.
         InvalidName: The queue or group name is invalid.
     """
-    group = options.get("group", "default")
-    name = options.get("name")
-    pool = options.get("pool")
-    concurrency = options.get("concurrency", 1)
-    batch = options.get("batch")
-    batch_per_key = options.get("batch_per_key", 1)
-    compete = options.get("compete", False)
-    retry = options.get("retry")
     check_queue_name(queue)
-    check_group_name(group)
-    if batch is not None:
-        check_int("batch", batch, 1, LIMITS.batch_messages)
-    check_int("batch_per_key", batch_per_key, 1, LIMITS.batch_messages)
-    if batch is None and batch_per_key > 1:
-        hint = f"add batch={batch_per_key}"
-        raise _invalid("batch_per_key", batch_per_key, "used with batch=", hint)
-    harness = spark_harness(options.get("spark"), options.get("spark_session"), function, pool)
+    options = parse_options(arguments, ConsumerOptions, ParsedConsumerOptions)
+    pool_options = parse_options(arguments, PoolOptions, ParsedPoolOptions)
+    _check_batch_per_key(options)
+    harness = spark_harness(options.spark, pool_options.spark_session, function, pool_options.pool)
     called = function if harness is None or not callable(function) else harness.adapt(function)
-    signature = read_signature(called, batch=batch is not None)
+    signature = read_signature(called, batch=options.batch is not None)
     if signature.type is None:
         _check_type(type, queue)
-    _check_pool(pool, is_async=signature.is_async)
-    check_int("concurrency", concurrency, 1, _max_concurrency(signature, batch, pool))
-    _check_types(compete, retry, name)
-    name = name or _name_of(function)
-    if pool == "process":
-        reference_to(function, queue, group, name)
-    quotas, cost = parse_quotas(options.get("quota")), options.get("cost")
-    limits = parse_limits(
-        quotas=[each.name for each in quotas],
-        cost=cost,
-        rate=options.get("rate"),
-        rate_per_key=options.get("rate_per_key"),
-        concurrency_per_key=options.get("concurrency_per_key"),
-        key_header=options.get("key_header"),
-        fair=options.get("fair", False),
-    )
-    has_rate = bool(options.get("rate") or options.get("rate_per_key"))
+    _check_pool(pool_options, signature, options.batch)
+    name = options.name or _name_of(function)
+    if pool_options.pool == "process":
+        reference_to(function, queue, options.group, name)
+    limits = options.delivery_limits(key_header=options.key_header)
+    _check_prefetch(pool_options.prefetch, options)
     return ConsumerSpec(
         queue=queue,
-        group=group,
+        group=options.group,
         name=name,
         function=function,
         signature=signature,
         type=type,
-        concurrency=concurrency,
-        timeout=parse_timeout(options.get("timeout")),
-        batch=batch,
-        batch_per_key=batch_per_key,
-        linger=_linger(options.get("linger"), batch),
-        prefetch=_prefetch(options.get("prefetch"), batch, has_rate=has_rate),
+        options=options,
+        pool_options=pool_options,
         limits=limits,
-        quotas=quotas,
-        cost=cost if callable(cost) else None,
-        retry=retry,
-        compete=compete,
-        uses_processes=pool == "process",
+        quotas=options.quotas,
         harness=harness,
-        **_process_options(options),
     )
 
 
-def _max_concurrency(signature: Signature, batch: int | None, pool: str | None) -> int:
-    if pool == "process":
-        return PROCESSES_MAX
-    return TASKS_MAX if signature.is_async and batch is None else THREADS_MAX
+def _check_batch_per_key(options: ParsedConsumerOptions) -> None:
+    if options.batch is None and options.batch_per_key > 1:
+        hint = f"add batch={options.batch_per_key}"
+        raise invalid_option("batch_per_key", options.batch_per_key, "used with batch=", hint)
 
 
 def _check_type(kind: object, queue: str) -> None:
@@ -129,107 +94,27 @@ def _check_type(kind: object, queue: str) -> None:
         )
 
 
-def _check_pool(pool: object, *, is_async: bool) -> None:
-    if pool not in (None, "thread", "process"):
-        raise _invalid(
-            "pool",
-            pool,
-            '"thread" or "process"',
-            'use pool="process" for worker processes, or omit pool=',
-        )
-    if pool == "thread" and is_async:
-        raise _invalid("pool", pool, '"process" or omitted for an async def', "remove pool=")
+def _check_pool(options: ParsedPoolOptions, signature: Signature, batch: int | None) -> None:
+    if options.pool == "thread" and signature.is_async:
+        expected = '"process" or omitted for an async def'
+        raise invalid_option("pool", options.pool, expected, "remove pool=")
+    maximum = _max_concurrency(signature, batch, options.pool)
+    check_int("concurrency", options.concurrency, 1, maximum)
 
 
-def _max_messages(value: int) -> int:
-    check_int("max_messages", value, 1, 1_000_000_000)
-    return value
+def _max_concurrency(signature: Signature, batch: int | None, pool: str | None) -> int:
+    if pool == "process":
+        return PROCESSES_MAX
+    return TASKS_MAX if signature.is_async and batch is None else THREADS_MAX
 
 
-def _max_rss(value: int | str) -> int:
-    if (size := parse_size(value, "max_rss")) < _RSS_MIN:
-        raise _invalid("max_rss", value, f"at least {_RSS_MIN >> 20} MiB")
-    return size
-
-
-def _max_age(value: Duration) -> float:
-    if (seconds := parse_duration(value, "max_age")) < _AGE_MIN_S:
-        raise _invalid("max_age", value, f"{_AGE_MIN_S:g} seconds or more")
-    return seconds
-
-
-#: The options that need worker processes, with the functions that validate and convert them.
-_PROCESS_OPTIONS: Final[dict[str, Callable[[Any], object]]] = {
-    "max_messages": _max_messages,
-    "max_rss": _max_rss,
-    "max_age": _max_age,
-}
-
-
-def _process_options(options: Mapping[str, object]) -> dict[str, Any]:
-    """Validate the options that need worker processes, and return them as fields of the spec."""
-    given = {name: options[name] for name in _PROCESS_OPTIONS if options.get(name) is not None}
-    if given and options.get("pool") != "process":
-        name, value = next(iter(given.items()))
-        raise _invalid(name, value, 'used with pool="process"')
-    return {name: _PROCESS_OPTIONS[name](value) for name, value in given.items()}
-
-
-def parse_timeout(value: Duration | None) -> float | None:
-    """Return a handler timeout in seconds. Raises InvalidOption."""
-    if value is None:
-        return None
-    seconds = parse_duration(value, "timeout")
-    if not 0 < seconds <= LIMITS.delay_max_s:
-        expected = f"positive and at most {LIMITS.delay_max_s:g} seconds"
-        raise _invalid("timeout", value, expected, "use None for no timeout")
-    return seconds
-
-
-def _linger(value: Duration | None, batch: int | None) -> float:
-    if value is None:
-        return 0.0
-    if batch is None:
-        raise _invalid("linger", value, "used with batch=", "add batch=100")
-    seconds = parse_duration(value, "linger")
-    if seconds > _LINGER_MAX_S:
-        raise _invalid("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
-    return seconds
-
-
-def _prefetch(value: int | None, batch: int | None, *, has_rate: bool) -> int | None:
-    if value is not None:
-        check_int("prefetch", value, 1, PREFETCH_MAX)
-        if batch is not None:
-            raise _invalid("prefetch", value, "omitted with batch=", "remove prefetch=")
-        if has_rate and value > 1:
-            raise _invalid("prefetch", value, "1 with a rate", "remove prefetch=")
-    return value
-
-
-def check_int(argument: str, value: object, low: int, high: int) -> None:
-    """Raise InvalidOption unless `value` is an integer from `low` to `high`."""
-    if type(value) is not int or not low <= value <= high:
-        raise _invalid(argument, value, f"an integer from {low} to {high}")
-
-
-def _check_types(compete: object, retry: object, name: object) -> None:
-    if not isinstance(compete, bool):
-        raise _invalid("compete", compete, "True or False")
-    if not isinstance(retry, RetryPolicy | None):
-        raise _invalid("retry", retry, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
-    if name is not None and (not isinstance(name, str) or not name):
-        raise _invalid("name", name, "a non-empty str", "omit it to use the function's name")
-
-
-def _invalid(
-    argument: str, value: object, expected: str, hint: str | None = None
-) -> InvalidOption:
-    return InvalidOption(
-        f"consumer option {argument} must be {expected}, got {short_repr(value)}",
-        hint=hint,
-        argument=argument,
-    )
+def _check_prefetch(prefetch: int | None, options: ParsedConsumerOptions) -> None:
+    if prefetch is None:
+        return
+    if options.batch is not None:
+        raise invalid_option("prefetch", prefetch, "omitted with batch=", "remove prefetch=")
+    if prefetch > 1 and (options.rate or options.rate_per_key):
+        raise invalid_option("prefetch", prefetch, "1 with a rate", "remove prefetch=")
 
 
 def _name_of(function: Callable[..., object]) -> str:
@@ -249,10 +134,12 @@ def spark_harness(
         MissingExtra: PySpark is not installed.
     """
     if mode not in (None, "isolated", "shared"):
-        raise _invalid("spark_session", mode, '"isolated" or "shared"')
+        raise invalid_option("spark_session", mode, '"isolated" or "shared"')
     if factory is None:
         if mode is not None:
-            raise _invalid("spark_session", mode, "used with spark=", "add a session factory")
+            raise invalid_option(
+                "spark_session", mode, "used with spark=", "add a session factory"
+            )
         return None
     if not callable(factory) or isinstance(factory, type):
         hint = "pass a named function that returns embedq.spark.session('jobs')"

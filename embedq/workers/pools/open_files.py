@@ -39,7 +39,7 @@ def fit_process_pools(
     If the hard limit is too low, return the number of workers that each pool should start, which
     is at least one. Otherwise the result is empty.
     """
-    sizes = {each: each.concurrency for each in specs if each.uses_processes}
+    sizes = {each: each.pool_options.concurrency for each in specs if each.uses_processes}
     if not sizes:
         return {}
     per_worker, for_server = _PER_WORKER, 0
@@ -82,7 +82,7 @@ def check_pools_can_run(pools: Sequence[ProcessPool], backend: Backend) -> None:
         problem = "the host cannot accept connections from its worker processes"
     else:
         return
-    workers = sum(each.spec.concurrency for each in pools)
+    workers = sum(each.spec.pool_options.concurrency for each in pools)
     needed = descriptors.count_open() + _IPC_SERVER + _FREE + _PER_POOL * len(pools)
     needed += (_PER_WORKER + _PER_SESSION) * workers
     raise StoreFailed(

@@ -146,7 +146,7 @@ class ProcessPool:
             os._exit(EXIT_UNGUARDED)  # Each worker would start further workers.
         self.runner = runner
         self.spec = runner.spec
-        self.size = size or self.spec.concurrency
+        self.size = size or self.spec.pool_options.concurrency
         self.stuck = 0
         self.cancel_grace_s = 0.0
         self.is_writing = False
@@ -326,7 +326,7 @@ class ProcessPool:
 
     def _start(self, slot: _Slot) -> None:
         reserve_standard_descriptors()
-        policy = self.spec.effective_retry(self.spec.retry)
+        policy = self.spec.effective_retry(self.spec.options.retry)
         hooks = self.runner.hooks.registrations
         try:
             config = self._worker_config(slot.number)
@@ -343,7 +343,7 @@ class ProcessPool:
         else:
             slot.worker, self._workers[worker] = worker, slot
             has_new_hook = hooks is not self.runner.hooks.registrations
-            if has_new_hook or policy is not self.spec.effective_retry(self.spec.retry):
+            if has_new_hook or policy is not self.spec.effective_retry(self.spec.options.retry):
                 worker.status.is_outdated = True  # `replace_workers` may have missed it
             with SPAWN_LOCK:
                 self._watchdog.watch(self.pids)
@@ -365,8 +365,7 @@ class ProcessPool:
             session=secrets.token_bytes(16),
             spawned_at=self._monotonic(),
             parent_session=self._application.token,
-            max_messages=spec.max_messages,
-            max_rss=spec.max_rss,
+            pool_options=spec.pool_options,
             setup=tuple(hooks.worker_setup),
             factory=hooks.factory,
             hooks=hooks.references(),
@@ -393,7 +392,7 @@ class ProcessPool:
     def _wait(self) -> None:
         waitables: list[Any] = [self._wake_reader]
         now = self._monotonic()
-        deadlines = [now + poll_interval(self.spec.timeout)]
+        deadlines = [now + poll_interval(self.spec.options.timeout)]
         deadlines += [slot.start_at for slot in self._vacant_slots()]
         deadlines += [slot.terminate_at for slot in self._slots]
         if self._requested_stage:
@@ -474,7 +473,7 @@ class ProcessPool:
                 self.spec.queue,
                 self.spec.name,
                 humanize.size(rss),
-                humanize.size(self.spec.max_rss or 0),
+                humanize.size(self.spec.pool_options.max_rss or 0),
             )
 
     def _skip_urlconf(self, reason: str) -> None:
@@ -496,13 +495,13 @@ class ProcessPool:
 
     def _recycle_one(self) -> None:
         """Begin to replace one worker that has reached `max_age`."""
-        if self.spec.max_age is None or self._requested_stage or self._is_recycling():
+        if self.spec.pool_options.max_age is None or self._requested_stage or self._is_recycling():
             return
         for slot in self._slots:
             worker = slot.predecessor or slot.worker
             if worker is None or worker.state is not State.SERVING:
                 continue
-            if (age_s := self._monotonic() - worker.started_at) >= self.spec.max_age:
+            if (age_s := self._monotonic() - worker.started_at) >= self.spec.pool_options.max_age:
                 worker.is_too_old = True
                 self._report_recycling(worker, f"{age_s:.0f} seconds")
                 if any(each.state is State.STOPPING for each in self._workers):

@@ -62,7 +62,9 @@ class TaskPool(LocalPool):
         self._tasks: dict[Invocation, asyncio.Task[None]] = {}
         #: The handlers without a slot. Those that need one again have a future.
         self._waiting: dict[Invocation, asyncio.Future[None] | None] = {}
-        self._buffer = PrefetchBuffer(runner, prefetcher, self.spec.concurrency, self._on_permits)
+        self._buffer = PrefetchBuffer(
+            runner, prefetcher, self.spec.pool_options.concurrency, self._on_permits
+        )
         #: The context that handler tasks copy. One task starts the next, but must not affect it.
         self._context = contextvars.Context()
         self._committing: Settlements = []
@@ -174,7 +176,7 @@ class TaskPool(LocalPool):
             )
 
     def _free_slots(self) -> int:
-        return self.spec.concurrency - len(self._tasks) + len(self._waiting)
+        return self.spec.pool_options.concurrency - len(self._tasks) + len(self._waiting)
 
     def return_slot(self, invocation: Invocation) -> bool:
         """Let others use a handler's slot, and return whether they can. Call it on the loop."""

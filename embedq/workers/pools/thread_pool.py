@@ -154,12 +154,14 @@ class ThreadPool(LocalPool):
         self._number = 0
         #: The number of abandoned threads that have no replacement yet.
         self._unreplaced = 0
-        self._shared = SharedClaims(self.backend) if self.spec.concurrency > 1 else None
+        self._shared = (
+            SharedClaims(self.backend) if self.spec.pool_options.concurrency > 1 else None
+        )
 
     def start(self) -> None:
         """Start the threads."""
         with self._lock:
-            for _ in range(self.spec.concurrency):
+            for _ in range(self.spec.pool_options.concurrency):
                 self._add_slot()
 
     def _add_slot(self) -> None:

@@ -90,7 +90,7 @@ def test_consumers_can_be_filtered_and_moved_to_processes(broker):
     broker.consumers.keep(["two"])
     broker.consumers.move_to_processes(3)
     (spec,) = broker.consumers
-    assert (spec.queue, spec.uses_processes, spec.concurrency) == ("two", True, 3)
+    assert (spec.queue, spec.uses_processes, spec.pool_options.concurrency) == ("two", True, 3)
     broker.queue("three").consumer(lambda _: None)
     with pytest.raises(InvalidOption, match="lambda"):
         broker.consumers.move_to_processes(3)

@@ -17,7 +17,8 @@ import embedq
 import embedq.testing
 from embedq import Broker, InvalidOption, Job, JobHandle, RetryPolicy
 from embedq.app.options import PutOptions, QueueOptions
-from embedq.jobs.declaring.job import EnqueueOptions, JobOptions
+from embedq.jobs.declaring.job import EnqueueOptions
+from embedq.jobs.declaring.options import JobOptions
 from embedq.support.equivalents import EQUIVALENTS, hints, misspelled
 from embedq.support.unknown_names import FOREIGN_ATTRIBUTES
 from embedq.workers.consumer.options import ConsumerOptions

@@ -35,7 +35,8 @@ def test_stored_calls_run(job_folder, new, old, queue):
 def test_options_are_inherited_unless_they_are_given(idle):
     retry = RetryPolicy(max_attempts=1)
     old = declare(idle, {"retry": retry, "timeout": 5, "concurrency": 3}, {"timeout": 9})
-    assert (old.retry, old.timeout, old.consumer_options) == (retry, 9, {"concurrency": 3})
+    assert (old.options.retry, old.options.timeout) == (retry, 9)
+    assert old.consumer_options == {"concurrency": 3}
 
 
 def test_options_of_another_shared_queue_are_not_changed(idle):

@@ -180,7 +180,7 @@ def test_conflicting_retry_policy_is_refused(app, retry):
             once(app, **options)(function)
         assert raised.value.details["argument"] == "retry"
         assert "safe to repeat" in raised.value.hint
-    assert once(app, retry=None)(retried).at_most_once
+    assert once(app, retry=None)(retried).options.at_most_once
 
 
 def test_marker_is_idempotent_and_fenced(idle):

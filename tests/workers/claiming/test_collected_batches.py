@@ -24,7 +24,7 @@ def old_messages(monkeypatch):
             return method(*args[:-1], args[-1] + AGE_MS)
 
         monkeypatch.setattr(LingerRules, name, later)
-    monkeypatch.setattr("embedq.workers.consumer.spec_factory._LINGER_MAX_S", 600.0)
+    monkeypatch.setattr("embedq.workers.consumer.options._LINGER_MAX_S", 600.0)
 
 
 @pytest.fixture(params=["host", pytest.param("client", marks=pytest.mark.slow)])

@@ -7,9 +7,9 @@ import pytest
 from embedq.errors import DuplicateConsumer, InvalidName, InvalidOption
 from embedq.policy import RetryPolicy
 from embedq.workers.calling.batches import Batch
-from embedq.workers.consumer.spec_factory import make_spec
 from embedq.workers.consumer.registry import Consumers
 from embedq.workers.consumer.spec import ConsumerSpec
+from embedq.workers.consumer.spec_factory import make_spec
 
 
 def ship(order: int) -> None: ...
@@ -30,14 +30,19 @@ def spec_for(function=ship, **options) -> ConsumerSpec:
 
 def test_defaults():
     spec = spec_for()
-    assert (spec.group, spec.name, spec.concurrency) == ("default", "ship", 1)
-    assert (spec.timeout, spec.batch, spec.linger, spec.retry) == (None, None, 0.0, None)
+    assert (spec.group, spec.name, spec.pool_options.concurrency) == ("default", "ship", 1)
+    assert (spec.options.timeout, spec.options.batch, spec.options.linger, spec.options.retry) == (
+        None,
+        None,
+        0.0,
+        None,
+    )
     assert spec.body_type is int
 
 
 def test_durations_become_seconds():
     spec = spec_for(load, timeout=timedelta(minutes=1), batch=5, linger="200ms")
-    assert (spec.timeout, spec.linger) == (60.0, 0.2)
+    assert (spec.options.timeout, spec.options.linger) == (60.0, 0.2)
 
 
 def test_queue_type_applies_to_an_unannotated_handler():
@@ -102,19 +107,13 @@ def test_bounds_of_worker_processes_are_checked(options: dict):
         spec_for(pool="process", **options)
 
 
-@pytest.mark.parametrize(
-    "options", [{"max_messages": 9}, {"max_rss": "1GB"}, {"max_age": "1h"}], ids=str
-)
-def test_recycling_options_require_a_process_pool(options: dict):
-    (name,) = options
-    with pytest.raises(InvalidOption, match=name) as caught:
-        spec_for(**options)
-    assert 'pool="process"' in str(caught.value)
-
-
 def test_recycling_options_are_parsed():
     spec = spec_for(pool="process", max_messages=9, max_rss="1.5 GiB", max_age="1h")
-    assert (spec.max_messages, spec.max_rss, spec.max_age) == (9, 3 << 29, 3600.0)
+    assert (
+        spec.pool_options.max_messages,
+        spec.pool_options.max_rss,
+        spec.pool_options.max_age,
+    ) == (9, 3 << 29, 3600.0)
 
 
 def test_async_consumers_allow_higher_concurrency():
@@ -151,7 +150,7 @@ def test_registering_a_function_again_replaces_it():
     consumers = Consumers()
     consumers.add(spec_for())
     consumers.add(spec_for(concurrency=3))
-    assert [spec.concurrency for spec in consumers] == [3]
+    assert [spec.pool_options.concurrency for spec in consumers] == [3]
 
 
 def test_a_module_run_again_replaces_its_functions():

@@ -11,6 +11,7 @@ import pytest
 from embedq import Broker
 from embedq.errors import StoreFailed
 from embedq.storage.disk import descriptors
+from embedq.workers.consumer.options import ParsedPoolOptions
 from embedq.workers.pools import open_files
 from tests.platforms import needs
 from tests.processes import PYTHONPATH, run
@@ -32,7 +33,7 @@ def run():
         (pool,) = [each for each in _pools if not each.ended]
         ready = lambda: sum(each.was_ready for each in list(pool._workers))
         wait_until(lambda: ready() == pool.size)
-        print(add.enqueue(2, 3).result(timeout=60), ready(), pool.spec.concurrency)
+        print(add.enqueue(2, 3).result(timeout=60), ready(), pool.spec.pool_options.concurrency)
     print(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 if __name__ == "__main__":
@@ -46,7 +47,7 @@ if __name__ == "__main__":
 
 @dataclass(frozen=True, eq=False)
 class Spec:
-    concurrency: int
+    pool_options: ParsedPoolOptions
     uses_processes: bool = True
     name: str = "job"
 
@@ -77,10 +78,10 @@ def process(monkeypatch):
 
 
 def fit(sizes, *, is_host=True, uses_processes=True, wait_until_served=lambda: None):
-    specs = [Spec(each, uses_processes) for each in sizes]
+    specs = [Spec(ParsedPoolOptions(concurrency=each), uses_processes) for each in sizes]
     backend = SimpleNamespace(local_engine=is_host or None)
     fitted = open_files.fit_process_pools(specs, backend, wait_until_served)
-    return [fitted.get(each, each.concurrency) for each in specs]
+    return [fitted.get(each, each.pool_options.concurrency) for each in specs]
 
 
 @pytest.mark.parametrize("is_host", [True, False])

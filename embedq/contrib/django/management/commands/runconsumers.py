@@ -45,7 +45,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             _select_consumers(broker, options["queues"], options["processes"])
             write(f"Using {_database_path(broker)}")
             for spec in broker.consumers:
-                write(f"Consuming {spec.queue} with {spec.name} (concurrency {spec.concurrency})")
+                concurrency = spec.pool_options.concurrency
+                write(f"Consuming {spec.queue} with {spec.name} (concurrency {concurrency})")
             self.stdout.flush()
             if (level := options.get("log_level")) is not None:
                 ConsoleHandler.install(ConsoleOptions(level), broker.consumers.redact_line)
