@@ -57,7 +57,7 @@ _INTERNAL: Final = """
     stored_max_attempts forked_in_child Job.encode Job.limit_key_of Jobs.add Jobs.add_schedule
     Jobs.declared Jobs.put Job.result_codec Job.consumer_options Job.queue_options
     Job.overridden_options JobContext.is_suspending JobContext.waits JobContext.scheduler
-    JobContext.is_main_task Broker.loop Streams.add Streams.wait_until_idle
+    JobContext.is_main_task JobContext.job_timeout Broker.loop Streams.add Streams.wait_until_idle
     Quota.declare Quota.check_cost
 """.split()
 

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast, runtime_checkable
 
 from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.broker.puts.encoding import truncate_text
@@ -24,6 +24,7 @@ from embedq.errors import (
     invalid_value,
     short_repr,
 )
+from embedq.jobs.declaring.options import ParsedJobOptions
 from embedq.jobs.encoding.step_codecs import step_codec
 from embedq.jobs.running.attempt import call_store, write_fenced
 from embedq.jobs.running.cleanup_poll import CleanupPoll
@@ -54,6 +55,13 @@ _LEASE_CHECK_S: Final = 0.1
 _POLLS_OF_A_WAIT: Final = 3
 #: The job of a step that has no context. The application may have passed any other one on.
 _NO_JOB: Final = object()
+
+
+@runtime_checkable
+class _HasOptions(Protocol):
+    """The part of `Job` that holds its validated options."""
+
+    options: ParsedJobOptions
 
 
 class _LeaseCancelToken(CancelToken):
@@ -206,6 +214,11 @@ class JobContext:
     def name(self) -> str | None:
         """The job name, or None outside a job."""
         return getattr(self.job, "name", None)
+
+    @property
+    def job_timeout(self) -> float | None:
+        """The timeout that the job declares, in seconds. A call can replace it."""
+        return self.job.options.timeout if isinstance(self.job, _HasOptions) else None
 
     @property
     def headers(self) -> dict[str, str]:

@@ -153,7 +153,7 @@ def _declaration(job: str, handler: AnyJob) -> FailureHandler:
         JSON,
         {JOB_HEADER: handler.name} if handler.limits else None,
         priority=handler.declared_options.get("priority", 0),
-        max_attempts=explicit_limit(handler.retry),
+        max_attempts=explicit_limit(handler.options.retry),
     )
     name = handler.codec.imported_as or handler.name
     return FailureHandler(job, name, module_name(handler.function), handler.queue, message)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from embedq import InvalidOption
+from embedq.jobs.context import JobContext
 from embedq.jobs.declaring.options import JobOptions, ParsedJobOptions, QueueWideOptions
 from embedq.workers.consumer.options import (
     ConsumerOptions,
@@ -95,6 +96,11 @@ def test_none_selects_the_default_if_the_type_includes_it():
 def test_pool_options_can_be_sent_to_a_worker_process():
     options = make_spec(handle, queue="orders", pool="process", max_rss="1GB").pool_options
     assert pickle.loads(pickle.dumps(options)) == options
+
+
+def test_context_has_the_timeout_of_its_job(broker):
+    assert JobContext(None, broker.job(handle, timeout="1m")).job_timeout == 60
+    assert JobContext(None).job_timeout is None
 
 
 def test_reference_describes_exactly_the_declared_options():

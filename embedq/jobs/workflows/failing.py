@@ -37,7 +37,7 @@ def pauses_for_steps(
         return has_ended or waits.running.isdisjoint(steps)
 
     seconds, context = concurrency.CONCURRENT_STEPS_S, CURRENT_JOB.get()
-    if timeout := call_timeout(delivery.raw, getattr(context.job, "timeout", None)):
+    if timeout := call_timeout(delivery.raw, context.job_timeout):
         used = SystemClock.monotonic() - context.started
         seconds = min(seconds, timeout * (1 - TIMEOUT_MARGIN) - used)
     yield from pauses_until(is_done, seconds)

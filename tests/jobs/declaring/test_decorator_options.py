@@ -68,7 +68,7 @@ def test_further_options_take_precedence_and_do_not_change_the_decorator(embedq_
         job(name="empty")()(work),
         job(work),
     ]
-    assert [each.timeout for each in declared] == [1800, None, 5, 60, 60]
+    assert [each.options.timeout for each in declared] == [1800, None, 5, 60, 60]
     assert {each.queue for each in declared} == {"shared"}
     with pytest.raises(InvalidOption, match="timeuot"):
         job(timeuot=1)(work)

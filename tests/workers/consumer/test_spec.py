@@ -84,7 +84,7 @@ def test_async_handler_cannot_use_the_thread_pool():
     assert spec_for(pool="process").uses_processes
     assert spec_for(async_handler, pool="process").uses_processes
     assert not spec_for(pool="thread").uses_processes
-    assert spec_for(pool="thread").concurrency == 1
+    assert spec_for(pool="thread").pool_options.concurrency == 1
     with pytest.raises(InvalidOption, match="pool"):
         spec_for(async_handler, pool="thread")
 
@@ -117,7 +117,7 @@ def test_recycling_options_are_parsed():
 
 
 def test_async_consumers_allow_higher_concurrency():
-    assert spec_for(async_handler, concurrency=5000).concurrency == 5000
+    assert spec_for(async_handler, concurrency=5000).pool_options.concurrency == 5000
 
 
 @pytest.mark.parametrize("names", [{"queue": ""}, {"queue": "q", "group": "a\nb"}])
@@ -172,7 +172,7 @@ def test_functions_made_in_a_loop_are_different_ones():
 
 def test_the_policy_of_the_consumer_is_kept():
     policy = RetryPolicy(max_attempts=2)
-    assert spec_for(retry=policy).retry is policy
+    assert spec_for(retry=policy).options.retry is policy
 
 
 class Service:
