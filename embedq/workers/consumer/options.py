@@ -1,274 +1,334 @@
-"""Validation of the options of a consumer."""
+"""The keyword options of consumers. Jobs share `PoolOptions` and `LimitOptions`.
+
+A TypedDict declares each option: its type, its validation as an `Option`, and its description for
+the API reference as a `#:` comment. The struct below the TypedDict holds the parsed values and the
+defaults.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Unpack
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from types import NoneType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    TypedDict,
+    TypeVar,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
-from embedq.broker.limits.options import parse_limits, parse_quotas
+import msgspec
+
+from embedq.broker.limits.options import DeclaredQuota, DeliveryLimit, parse_limits, parse_quotas
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, invalid_value, short_repr
+from embedq.errors import InvalidOption, short_repr
 from embedq.limits import LIMITS
-from embedq.names import check_group_name, check_queue_name
-from embedq.payload import unsupported_type
-from embedq.policy import RetryPolicy
+from embedq.names import check_group_name
+from embedq.policy import Duration, RetryPolicy
 from embedq.support.sizes import parse_size
-from embedq.workers.consumer.option_types import ConsumerOptions
-from embedq.workers.consumer.signature import Signature, is_async, read_signature
-from embedq.workers.consumer.spec import PREFETCH_MAX, ConsumerSpec, reference_to
 
-if TYPE_CHECKING:
-    from embedq.workers.calling.harness import Harness
-
-Duration = str | float | timedelta
-
-#: The maximum number of threads per consumer.
-THREADS_MAX: Final = 1_000
-#: The maximum number of asyncio tasks per consumer.
-TASKS_MAX: Final = 10_000
+#: The maximum number of messages that one claim prefetches.
+PREFETCH_MAX: Final = 512
 _LINGER_MAX_S: Final = 3600.0
 _AGE_MIN_S: Final = 1.0
 _RSS_MIN: Final = 32 << 20
-#: The maximum number of worker processes per consumer.
-PROCESSES_MAX: Final = 256
-_UNTYPED: Final = (None, object, Any)
+
+_Parsed = TypeVar("_Parsed", bound=msgspec.Struct)
 
 
-def make_spec(
-    function: Callable[..., object],
-    *,
-    queue: str,
-    type: object = None,
-    **options: Unpack[ConsumerOptions],
-) -> ConsumerSpec:
-    """Validate a consumer's options and inspect its handler.
+class Requirement(NamedTuple):
+    """Another option without which an option is refused."""
 
-    The caller must have rejected unknown options.
+    option: str
+    #: The value that the other option must have. None means any value except None.
+    value: str | None = None
+    hint: str | None = None
+
+    def is_met(self, arguments: Mapping[str, object]) -> bool:
+        """Return whether the keyword arguments of a call contain the required option."""
+        given = arguments.get(self.option)
+        return given is not None if self.value is None else given == self.value
+
+    def __str__(self) -> str:
+        return f"{self.option}=" if self.value is None else f'{self.option}="{self.value}"'
+
+
+class Option(NamedTuple):
+    """The validation of one option."""
+
+    #: Converts (argument, name of the option) to the parsed value. Raises a UsageError.
+    parse: Callable[[Any, str], object]
+    needs: Requirement | None = None
+
+
+_PROCESSES: Final = Requirement("pool", "process")
+_BATCHES: Final = Requirement("batch", hint="add batch=100")
+
+
+class PoolOptions(TypedDict, total=False):
+    """Options of the pool that runs the handler. Those of a job apply to its whole queue."""
+
+    # The maximum depends on the handler, so `make_spec` validates it.
+    #: The number of threads, asyncio tasks or worker processes.
+    concurrency: int
+    #: "process" runs the handler in worker processes. By default, a `def` handler runs in threads
+    #: and an `async def` handler runs on an event loop.
+    pool: Annotated[str | None, Option(_parse_pool)]
+    #: The maximum number of messages that a thread, event loop or worker process claims at once,
+    #: from 1 to 512. By default it adapts to the handler's speed, but is 1 with PostgreSQL or on
+    #: another machine.
+    prefetch: Annotated[int | None, Option(_integer(1, PREFETCH_MAX))]
+    #: Replace a worker process after this many messages.
+    max_messages: Annotated[int | None, Option(_integer(1, 1_000_000_000), needs=_PROCESSES)]
+    #: Replace a worker process when its memory use exceeds this size.
+    max_rss: Annotated[int | str | None, Option(_parse_max_rss, needs=_PROCESSES)]
+    #: Replace a worker process after this duration.
+    max_age: Annotated[Duration | None, Option(_parse_max_age, needs=_PROCESSES)]
+    # `spark_harness` validates it together with `spark`, also for streams.
+    #: "isolated", the default, gives each call its own copy of the session of `spark`, and
+    #: releases what it has cached. With "shared", calls share views, settings and cached data.
+    spark_session: Literal["isolated", "shared"] | None
+
+
+class ParsedPoolOptions(msgspec.Struct, frozen=True):
+    """The values of `PoolOptions`. A worker process receives them, so they must be picklable."""
+
+    concurrency: int = 1
+    pool: str | None = None
+    prefetch: int | None = None
+    max_messages: int | None = None
+    max_rss: int | None = None  # bytes
+    max_age: float | None = None  # seconds
+    spark_session: str | None = None
+
+
+class LimitOptions(TypedDict, total=False):
+    """Rate and concurrency limits. They apply to the group of a consumer, or to one job."""
+
+    # `parse_limits` validates these options together.
+    #: The maximum rate at which messages start, across all processes, such as "10/s".
+    rate: str | None
+    #: The maximum rate for each limit key.
+    rate_per_key: str | None
+    #: The maximum number of running messages for each limit key.
+    concurrency_per_key: int | None
+    #: Whether the limit keys take turns within a priority. Requires `key_header` in a consumer,
+    #: and `limit_key` in a job.
+    fair: bool
+    #: A `Quota` or a list of them. A message starts when all of them admit it.
+    quota: Annotated[DeclaredQuota | Sequence[DeclaredQuota] | None, Option(_parse_quota)]
+    #: What a message counts against rates (default 1), or a function of its body. The function of
+    #: a job receives the job's arguments.
+    cost: float | Callable[..., float] | None
+
+
+class ParsedLimitOptions(msgspec.Struct, frozen=True):
+    """The values of `LimitOptions`."""
+
+    rate: str | None = None
+    rate_per_key: str | None = None
+    concurrency_per_key: int | None = None
+    fair: bool = False
+    quotas: tuple[DeclaredQuota, ...] = msgspec.field(default=(), name="quota")
+    cost: float | Callable[..., float] | None = None
+
+    def delivery_limits(
+        self,
+        *,
+        key_header: str | None = None,
+        scope: tuple[str, str] | None = None,
+        computed_key: bool = False,
+    ) -> tuple[DeliveryLimit, ...]:
+        """Return the limits for the host to enforce. Raises InvalidOption."""
+        return parse_limits(
+            rate=self.rate,
+            rate_per_key=self.rate_per_key,
+            concurrency_per_key=self.concurrency_per_key,
+            fair=self.fair,
+            quotas=[each.name for each in self.quotas],
+            cost=self.cost,
+            key_header=key_header,
+            scope=scope,
+            computed_key=computed_key,
+        )
+
+
+class ConsumerOptions(PoolOptions, LimitOptions, total=False):
+    """Options of the consumer."""
+
+    #: The consumer group (default "default"). Each group receives every message.
+    group: Annotated[str, Option(_parse_group)]
+    #: The time limit of one attempt.
+    timeout: Annotated[Duration | None, Option(parse_timeout)]
+    #: Call the handler with a `Batch` of up to this many messages.
+    batch: Annotated[int | None, Option(_integer(1, LIMITS.batch_messages))]
+    #: The maximum number of consecutive messages of one ordering key in a batch (default 1). If
+    #: one fails, the later ones return without using an attempt.
+    batch_per_key: Annotated[int, Option(_integer(1, LIMITS.batch_messages))]
+    #: How long a message may wait for its batch to fill.
+    linger: Annotated[Duration | None, Option(_parse_linger, needs=_BATCHES)]
+    #: A `RetryPolicy` that overrides the queue's.
+    retry: Annotated[RetryPolicy | None, Option(_parse_retry)]
+    #: Allow a different handler to share the group.
+    compete: Annotated[bool, Option(_parse_flag)]
+    #: The consumer name shown in logs and events.
+    name: Annotated[str | None, Option(_parse_name)]
+    # `spark_harness` validates it.
+    #: A function that returns the Spark session for the handler's jobs.
+    spark: Callable[[], Any] | None
+    # `parse_limits` validates it.
+    #: The message header that contains the limit key (default "limit-key").
+    key_header: str
+
+
+class ParsedConsumerOptions(ParsedLimitOptions, frozen=True):
+    """The values of `ConsumerOptions`, except those of the pool."""
+
+    group: str = "default"
+    timeout: float | None = None  # seconds
+    batch: int | None = None
+    batch_per_key: int = 1
+    linger: float = 0.0  # seconds
+    retry: RetryPolicy | None = None
+    compete: bool = False
+    name: str | None = None
+    spark: Callable[[], Any] | None = None
+    key_header: str | None = None
+
+
+class DeclaredOption(NamedTuple):
+    """What the annotation of an option declares."""
+
+    #: None if the option is validated together with others.
+    validation: Option | None
+    accepts_none: bool
+
+
+@cache
+def declared_options(declaration: type) -> dict[str, DeclaredOption]:
+    """Return the options of a TypedDict by name."""
+    # With empty local names, an inherited annotation is evaluated only in its own module.
+    hints = get_type_hints(declaration, localns={}, include_extras=True)
+    declared = {}
+    for name, hint in hints.items():
+        kind, validation = get_args(hint) if get_origin(hint) is Annotated else (hint, None)
+        declared[name] = DeclaredOption(validation, accepts_none=NoneType in get_args(kind))
+    return declared
+
+
+def parse_options(
+    arguments: Mapping[str, object], declaration: type, result: type[_Parsed]
+) -> _Parsed:
+    """Validate the keyword arguments for which the struct `result` has fields, and return it.
+
+    A field has the name of its option in the TypedDict `declaration`, or gives that name with
+    `msgspec.field(name=...)`. None selects the default if the type of the option includes None.
 
     Raises:
-        InvalidOption: An option or the handler is invalid.
-        InvalidName: The queue or group name is invalid.
+        UsageError: An argument is invalid, or lacks another option that it needs.
     """
-    group = options.get("group", "default")
-    name = options.get("name")
-    pool = options.get("pool")
-    concurrency = options.get("concurrency", 1)
-    batch = options.get("batch")
-    batch_per_key = options.get("batch_per_key", 1)
-    compete = options.get("compete", False)
-    retry = options.get("retry")
-    check_queue_name(queue)
-    check_group_name(group)
-    if batch is not None:
-        check_int("batch", batch, 1, LIMITS.batch_messages)
-    check_int("batch_per_key", batch_per_key, 1, LIMITS.batch_messages)
-    if batch is None and batch_per_key > 1:
-        hint = f"add batch={batch_per_key}"
-        raise _invalid("batch_per_key", batch_per_key, "used with batch=", hint)
-    harness = spark_harness(options.get("spark"), options.get("spark_session"), function, pool)
-    called = function if harness is None or not callable(function) else harness.adapt(function)
-    signature = read_signature(called, batch=batch is not None)
-    if signature.type is None:
-        _check_type(type, queue)
-    _check_pool(pool, is_async=signature.is_async)
-    check_int("concurrency", concurrency, 1, _max_concurrency(signature, batch, pool))
-    _check_types(compete, retry, name)
-    name = name or _name_of(function)
-    if pool == "process":
-        reference_to(function, queue, group, name)
-    quotas, cost = parse_quotas(options.get("quota")), options.get("cost")
-    limits = parse_limits(
-        quotas=[each.name for each in quotas],
-        cost=cost,
-        rate=options.get("rate"),
-        rate_per_key=options.get("rate_per_key"),
-        concurrency_per_key=options.get("concurrency_per_key"),
-        key_header=options.get("key_header"),
-        fair=options.get("fair", False),
-    )
-    has_rate = bool(options.get("rate") or options.get("rate_per_key"))
-    return ConsumerSpec(
-        queue=queue,
-        group=group,
-        name=name,
-        function=function,
-        signature=signature,
-        type=type,
-        concurrency=concurrency,
-        timeout=parse_timeout(options.get("timeout")),
-        batch=batch,
-        batch_per_key=batch_per_key,
-        linger=_linger(options.get("linger"), batch),
-        prefetch=_prefetch(options.get("prefetch"), batch, has_rate=has_rate),
-        limits=limits,
-        quotas=quotas,
-        cost=cost if callable(cost) else None,
-        retry=retry,
-        compete=compete,
-        uses_processes=pool == "process",
-        harness=harness,
-        **_process_options(options),
+    declared = declared_options(declaration)
+    values: dict[str, object] = {}
+    for field, name in zip(result.__struct_fields__, result.__struct_encode_fields__, strict=True):
+        validation, accepts_none = declared[name]
+        value = arguments.get(name)
+        if name not in arguments or (value is None and accepts_none):
+            continue
+        if validation is not None:
+            needs = validation.needs
+            if needs is not None and not needs.is_met(arguments):
+                raise invalid_option(name, value, f"used with {needs}", needs.hint)
+            value = validation.parse(value, name)
+        values[field] = value
+    return result(**values)
+
+
+def invalid_option(
+    name: str, value: object, expected: str, hint: str | None = None
+) -> InvalidOption:
+    """Return the error for an invalid value of a consumer option."""
+    return InvalidOption(
+        f"consumer option {name} must be {expected}, got {short_repr(value)}",
+        hint=hint,
+        argument=name,
     )
 
 
-def _max_concurrency(signature: Signature, batch: int | None, pool: str | None) -> int:
-    if pool == "process":
-        return PROCESSES_MAX
-    return TASKS_MAX if signature.is_async and batch is None else THREADS_MAX
-
-
-def _check_type(kind: object, queue: str) -> None:
-    """Reject a queue type that would dead-letter every message as undecodable."""
-    unsupported = None if kind in _UNTYPED else unsupported_type(kind)
-    if unsupported is not None:
-        raise InvalidOption(
-            f"queue {queue!r} has the unsupported body type {unsupported}",
-            hint="use a type that can be decoded from JSON, or annotate the handler",
-            argument="type",
-        )
-
-
-def _check_pool(pool: object, *, is_async: bool) -> None:
-    if pool not in (None, "thread", "process"):
-        raise _invalid(
-            "pool",
-            pool,
-            '"thread" or "process"',
-            'use pool="process" for worker processes, or omit pool=',
-        )
-    if pool == "thread" and is_async:
-        raise _invalid("pool", pool, '"process" or omitted for an async def', "remove pool=")
-
-
-def _max_messages(value: int) -> int:
-    check_int("max_messages", value, 1, 1_000_000_000)
+def check_int(name: str, value: object, low: int, high: int) -> int:
+    """Return `value` if it is an integer from `low` to `high`, or raise InvalidOption."""
+    if type(value) is not int or not low <= value <= high:
+        raise invalid_option(name, value, f"an integer from {low} to {high}")
     return value
 
 
-def _max_rss(value: int | str) -> int:
-    if (size := parse_size(value, "max_rss")) < _RSS_MIN:
-        raise _invalid("max_rss", value, f"at least {_RSS_MIN >> 20} MiB")
-    return size
-
-
-def _max_age(value: Duration) -> float:
-    if (seconds := parse_duration(value, "max_age")) < _AGE_MIN_S:
-        raise _invalid("max_age", value, f"{_AGE_MIN_S:g} seconds or more")
-    return seconds
-
-
-#: The options that need worker processes, with the functions that validate and convert them.
-_PROCESS_OPTIONS: Final[dict[str, Callable[[Any], object]]] = {
-    "max_messages": _max_messages,
-    "max_rss": _max_rss,
-    "max_age": _max_age,
-}
-
-
-def _process_options(options: Mapping[str, object]) -> dict[str, Any]:
-    """Validate the options that need worker processes, and return them as fields of the spec."""
-    given = {name: options[name] for name in _PROCESS_OPTIONS if options.get(name) is not None}
-    if given and options.get("pool") != "process":
-        name, value = next(iter(given.items()))
-        raise _invalid(name, value, 'used with pool="process"')
-    return {name: _PROCESS_OPTIONS[name](value) for name, value in given.items()}
-
-
-def parse_timeout(value: Duration | None) -> float | None:
+def parse_timeout(value: Duration | None, name: str = "timeout") -> float | None:
     """Return a handler timeout in seconds. Raises InvalidOption."""
     if value is None:
         return None
-    seconds = parse_duration(value, "timeout")
+    seconds = parse_duration(value, name)
     if not 0 < seconds <= LIMITS.delay_max_s:
         expected = f"positive and at most {LIMITS.delay_max_s:g} seconds"
-        raise _invalid("timeout", value, expected, "use None for no timeout")
+        raise invalid_option(name, value, expected, "use None for no timeout")
     return seconds
 
 
-def _linger(value: Duration | None, batch: int | None) -> float:
-    if value is None:
-        return 0.0
-    if batch is None:
-        raise _invalid("linger", value, "used with batch=", "add batch=100")
-    seconds = parse_duration(value, "linger")
-    if seconds > _LINGER_MAX_S:
-        raise _invalid("linger", value, f"at most {_LINGER_MAX_S:g} seconds")
-    return seconds
+def _integer(low: int, high: int) -> Callable[[object, str], int]:
+    return lambda value, name: check_int(name, value, low, high)
 
 
-def _prefetch(value: int | None, batch: int | None, *, has_rate: bool) -> int | None:
-    if value is not None:
-        check_int("prefetch", value, 1, PREFETCH_MAX)
-        if batch is not None:
-            raise _invalid("prefetch", value, "omitted with batch=", "remove prefetch=")
-        if has_rate and value > 1:
-            raise _invalid("prefetch", value, "1 with a rate", "remove prefetch=")
+def _parse_flag(value: object, name: str) -> bool:
+    if not isinstance(value, bool):
+        raise invalid_option(name, value, "True or False")
     return value
 
 
-def check_int(argument: str, value: object, low: int, high: int) -> None:
-    """Raise InvalidOption unless `value` is an integer from `low` to `high`."""
-    if type(value) is not int or not low <= value <= high:
-        raise _invalid(argument, value, f"an integer from {low} to {high}")
+def _parse_pool(value: str, name: str) -> str:
+    if value not in ("thread", "process"):
+        hint = 'use pool="process" for worker processes, or omit pool='
+        raise invalid_option(name, value, '"thread" or "process"', hint)
+    return value
 
 
-def _check_types(compete: object, retry: object, name: object) -> None:
-    if not isinstance(compete, bool):
-        raise _invalid("compete", compete, "True or False")
-    if not isinstance(retry, RetryPolicy | None):
-        raise _invalid("retry", retry, "a RetryPolicy", "write retry=RetryPolicy(max_attempts=3)")
-    if name is not None and (not isinstance(name, str) or not name):
-        raise _invalid("name", name, "a non-empty str", "omit it to use the function's name")
+def _parse_max_rss(value: int | str, name: str) -> int:
+    if (size := parse_size(value, name)) < _RSS_MIN:
+        raise invalid_option(name, value, f"at least {_RSS_MIN >> 20} MiB")
+    return size
 
 
-def _invalid(
-    argument: str, value: object, expected: str, hint: str | None = None
-) -> InvalidOption:
-    return InvalidOption(
-        f"consumer option {argument} must be {expected}, got {short_repr(value)}",
-        hint=hint,
-        argument=argument,
-    )
+def _parse_max_age(value: Duration, name: str) -> float:
+    if (seconds := parse_duration(value, name)) < _AGE_MIN_S:
+        raise invalid_option(name, value, f"{_AGE_MIN_S:g} seconds or more")
+    return seconds
 
 
-def _name_of(function: Callable[..., object]) -> str:
-    name = getattr(function, "__qualname__", None) or getattr(
-        getattr(function, "func", None), "__qualname__", None
-    )
-    return str(name or type(function).__qualname__).rpartition("<locals>.")[2]
+def _parse_quota(value: object, _name: str) -> tuple[DeclaredQuota, ...]:
+    return parse_quotas(value)
 
 
-def spark_harness(
-    factory: object, mode: str | None, function: object, pool: object
-) -> Harness | None:
-    """Return the harness for `consumer(spark=factory)`, or None without a factory.
+def _parse_group(value: str, _name: str) -> str:
+    return check_group_name(value)
 
-    Raises:
-        InvalidOption: The options cannot be combined with Spark.
-        MissingExtra: PySpark is not installed.
-    """
-    if mode not in (None, "isolated", "shared"):
-        raise _invalid("spark_session", mode, '"isolated" or "shared"')
-    if factory is None:
-        if mode is not None:
-            raise _invalid("spark_session", mode, "used with spark=", "add a session factory")
-        return None
-    if not callable(factory) or isinstance(factory, type):
-        hint = "pass a named function that returns embedq.spark.session('jobs')"
-        raise invalid_value("spark", factory, "a function that returns a session", hint)
-    if pool == "process":
-        raise InvalidOption(
-            "spark= cannot be combined with pool='process': jobs run on threads of the driver",
-            hint="remove pool=; Spark distributes the work itself",
-            argument="pool",
-        )
-    if callable(function) and is_async(function):
-        raise InvalidOption(
-            "spark= cannot be used with an async handler: it would block the event loop",
-            hint="declare the handler with def",
-            argument="spark",
-        )
-    from embedq.spark.consumers.harness import SparkHarness  # noqa: PLC0415  # optional
 
-    return SparkHarness(factory, mode)
+def _parse_linger(value: Duration, name: str) -> float:
+    if (seconds := parse_duration(value, name)) > _LINGER_MAX_S:
+        raise invalid_option(name, value, f"at most {_LINGER_MAX_S:g} seconds")
+    return seconds
+
+
+def _parse_retry(value: object, name: str) -> RetryPolicy:
+    if not isinstance(value, RetryPolicy):
+        hint = "write retry=RetryPolicy(max_attempts=3)"
+        raise invalid_option(name, value, "a RetryPolicy", hint)
+    return value
+
+
+def _parse_name(value: object, name: str) -> str:
+    if not isinstance(value, str) or not value:
+        raise invalid_option(name, value, "a non-empty str", "omit it to use the function's name")
+    return value
