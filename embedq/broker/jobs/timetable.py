@@ -90,16 +90,19 @@ class Timetable:
             return cls(None, expression.removeprefix("every "), tz, bounds)
         return cls(expression, None, tz, bounds)
 
-    def oversized_steps(self) -> Iterator[str]:
-        """Describe each step that exceeds its field, and so is not the interval between ticks."""
+    def check_steps(self) -> None:
+        """Raise InvalidOption if a step exceeds its field. A stored schedule can have one."""
         parts = [] if self._interval else self.expression.split()
         for part, (name, size, unit) in zip(parts, _FIELDS[-len(parts) :], strict=False):
             for step in map(int, re.findall(r"/([0-9]+)", part)):
                 if step > size:
                     advice = f'every="{step}{unit}"' if unit else f"a step of at most {size}"
-                    yield (
-                        f"the step {step} exceeds the {size} values of the {name} field, so it "
-                        f"matches only the first {name} of its range; use {advice}"
+                    raise InvalidOption(
+                        f"invalid cron expression {short_repr(self.expression)}: the step {step} "
+                        f"exceeds the {size} values of the {name} field, so it would match only "
+                        f"the first {name} of its range",
+                        hint=f"use {advice}",
+                        argument="cron",
                     )
 
     def _after(self, after: int) -> Iterator[int]:

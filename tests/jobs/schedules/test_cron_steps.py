@@ -1,8 +1,10 @@
-"""A cron step that exceeds its field is accepted with a warning."""
+"""A cron step that exceeds its field is refused, unless the schedule is already stored."""
 
 import pytest
+from msgspec.structs import replace
 
-from embedq import Broker
+from embedq import Broker, InvalidOption
+from embedq.broker.jobs.bounds import UNBOUNDED
 
 
 @pytest.fixture(params=["declared", "set"])
@@ -35,15 +37,22 @@ def define(request):
         ("0 0 * * mon/14", 'every="14d"'),
     ],
 )
-def test_step_that_exceeds_its_field_is_logged_once(define, caplog, cron, advice):
-    define(cron)
-    (record,) = caplog.records
-    assert record.levelname == "WARNING"
-    assert cron in record.message
-    assert advice in record.message
+def test_step_that_exceeds_its_field_is_refused(define, cron, advice):
+    with pytest.raises(InvalidOption) as raised:
+        define(cron)
+    assert cron in raised.value.message
+    assert advice in raised.value.hint
 
 
 @pytest.mark.parametrize("cron", ["*/60 */60 */24 */31 */12 */7", "*/45 * * * *", "@daily"])
-def test_other_steps_are_not_logged(define, caplog, cron):
+def test_other_steps_are_accepted(define, cron):
     define(cron)
-    assert caplog.records == []
+
+
+def test_stored_schedule_with_such_a_step_still_runs(idle, clock):
+    idle.jobs.set_schedule("s", idle.job(lambda: None, name="report"), "@hourly")
+    admin = idle.backend.admin
+    definition = replace(admin.schedule_get("s").definition, expression="*/90 * * * *")
+    admin.schedule_set("s", definition, UNBOUNDED)
+    clock.jump(3600)
+    assert idle.jobs.scheduler.run_due() == 1
