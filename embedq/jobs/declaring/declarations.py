@@ -90,9 +90,10 @@ class Declarations:
                     hint="pass a different name=",
                     argument="name",
                 )
+            members = self._declared.by_queue.get(job.queue, {})
             if not job.alias_of:
-                number_instances(job, previous)
-            members = {**self._declared.by_queue.get(job.queue, {}), job.name: job}
+                number_instances(job, previous, members.get(job.name))
+            members = {**members, job.name: job}
             spec = consumer_spec(job.queue, tuple(members.values()), jobs, self._log_level)
             options = queue_options(job.queue, tuple(members.values()))
             queue = self._broker.queue(job.queue, **options)

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from embedq.errors import InvalidOption
 from embedq.jobs.declaring.job import AnyJob, C, Job, P, R
@@ -22,6 +22,17 @@ else:
     direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
 
 _log = logging.getLogger("embedq.jobs")
+
+#: The options that a worker takes from the latest declaration of a name, and their attributes.
+_SHARED_OPTIONS: Final = {
+    "at_most_once": "at_most_once",
+    "retry": "retry",
+    "timeout": "timeout",
+    "interruptible": "interruptible",
+    "store_result": "store_result",
+    "result_ttl": "result_ttl_ms",
+    "job_logs": "job_logs",
+}
 
 
 class MethodJob(Job[P, C, R]):
@@ -72,15 +83,17 @@ class MethodJob(Job[P, C, R]):
         return True
 
 
-def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
+def number_instances(job: AnyJob, previous: AnyJob | None, in_queue: AnyJob | None) -> None:
     """Number the methods of several objects, or wrappers of one function, that share a name.
 
-    Each call stores the number and the traits, so that it runs on its own object.
+    Each call stores the number and the traits, so that it runs on its own object. `previous` is
+    the latest declaration of the name, and `in_queue` the latest one in the job's queue.
     """
     definition = _definition(job.function)
     if definition is job.function:
         return
     if previous is not None and _definition(previous.function) is definition:
+        _check_shared_options(job, previous, in_queue)
         job.instances = previous.instances
     functions = [each.function for each in job.instances]
     if job.function not in functions:
@@ -88,15 +101,38 @@ def number_instances(job: AnyJob, previous: AnyJob | None) -> None:
         job.instances.append(owners.Instance(job.function, owners.traits_of(job.function)))
         if len(functions) == 2:  # noqa: PLR2004
             _log.warning(
-                "job %r is declared for several objects. They share the options of the last "
-                "declaration, a schedule replaces another object's with the same name, and only "
-                "their classes and plain attributes identify them in other processes; "
-                "to separate them, give each its own name=",
+                "job %r is declared for several objects. A schedule replaces another object's "
+                "with the same name, and only their classes and plain attributes identify them "
+                "in other processes; to separate them, give each its own name=",
                 job.name,
             )
     index = functions.index(job.function)
     job.codec.instance = index + 1
     job.codec.traits = partial(owners.describe, job.instances, job.instances[index])
+
+
+def _check_shared_options(job: AnyJob, previous: AnyJob, in_queue: AnyJob | None) -> None:
+    """Raise InvalidOption if a declaration would change the options of another object.
+
+    An equal object, such as one from an application factory, replaces the earlier options.
+    """
+    traits = owners.traits_of(job.function)
+    if all(x.function == job.function or x.traits == traits for x in previous.instances):
+        return
+    different = [
+        option
+        for option, attribute in _SHARED_OPTIONS.items()
+        if getattr(job, attribute) != getattr(previous, attribute)
+    ]
+    if in_queue is not None and in_queue.limits != job.limits:
+        different.append("limits")
+    if different:
+        raise InvalidOption(
+            f"job {job.name!r} is already declared for another object with different options "
+            f"({', '.join(different)}), but all objects of a job share them",
+            hint="give each declaration its own name=, or use the same options",
+            argument="name",
+        )
 
 
 def class_suffix(job: AnyJob, instance: int) -> str:

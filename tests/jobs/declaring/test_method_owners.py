@@ -6,7 +6,7 @@ from functools import wraps
 
 import pytest
 
-from embedq import Broker, RetryPolicy
+from embedq import Broker, InvalidOption, RetryPolicy
 
 SERIALS = itertools.count()
 
@@ -98,3 +98,32 @@ def test_call_has_no_checksum_of_a_password(path):
         return Broker(path).job(tenant.charge, name="charge").call().body
 
     assert body("one") == body("other")
+
+
+@pytest.mark.parametrize("declare", [lambda tenant: Account(tenant).charge, wrapper_for])
+@pytest.mark.parametrize(
+    "options",
+    [{"at_most_once": True}, {"timeout": 5}, {"retry": RetryPolicy(2)}, {"rate": "1/s"}],
+)
+def test_objects_with_different_options_are_refused(path, declare, options):
+    broker = Broker(path)
+    first = broker.job(declare("a"), **options)
+    with pytest.raises(InvalidOption, match=r"(?s)another object.*name="):
+        broker.job(declare("b"))
+    assert broker.jobs.declared(first.name) is first
+    assert len(first.instances) == 1
+    broker.job(declare("b"), **options)
+
+
+def test_options_that_each_object_keeps_can_differ(path):
+    broker = Broker(path)
+    for number, tenant in enumerate("ab", 1):
+        options = {"priority": number, "rate": f"{number}/s", "limit_key": lambda: "key"}
+        broker.job(Account(tenant).charge, queue=tenant, **options)
+
+
+def test_equal_object_can_change_the_options(path):
+    broker = Broker(path)
+    broker.job(Tenant("a free 1").charge, timeout=5)
+    job = broker.job(Tenant("a free 1").charge, timeout=9)  # as in a notebook cell that runs again
+    assert broker.jobs.declared(job.name).timeout == 9
