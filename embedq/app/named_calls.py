@@ -23,12 +23,15 @@ class NamedProducer:
 
     def __init__(self, backend: Backend, name: str, queue: str | None = None) -> None:
         self._backend = backend
+        self._name = name
         self.queue = backend.declare(queue or find_job_queue(backend, name), {})
         backend.admin.job_register(self.queue.name)
 
     def put(self, bodies: Sequence[bytes], options: Any) -> list[Receipt]:  # noqa: ANN401
         """Commit calls. A full queue is an error, because there may be no worker."""
         backend, window = self._backend, self.queue.policy.dedup_window_ms
+        if "priority" not in options:
+            options = {**options, "priority": backend.admin.job_priority(self._name)}
         template = make_draft(JSON, b"", backend.now_ms(), window, options)
         return backend.put_drafts(self.queue, [replace(template, body=x) for x in bodies], 0.0)
 

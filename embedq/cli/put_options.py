@@ -91,7 +91,6 @@ message_options = combine(
     click.option(
         "--priority",
         type=click.IntRange(0, LIMITS.priority_max),
-        default=0,
         help="Higher priorities are delivered first.",
     ),
     click.option(
@@ -131,13 +130,13 @@ def check_csv_options(options: dict[str, Any], *, csv: bool) -> None:
 
 def parse_message_options(options: dict[str, Any]) -> PutOptions:
     """Convert the values of `message_options` to the options of `Queue.put`."""
-    put_options: dict[str, Any] = {"priority": options["priority"]}
+    put_options: dict[str, Any] = {}
     for name in ("delay", "ttl"):
         if options[name] is not None:
             put_options[name] = parse_seconds(options[name], f"--{name}")
     if options["at"] is not None:
         put_options["at"] = _parse_at(options["at"])
-    for name in ("dedup_key", "ordering_key"):
+    for name in ("priority", "dedup_key", "ordering_key"):
         if options[name] is not None:
             put_options[name] = options[name]
     if options["headers"]:

@@ -81,6 +81,9 @@ class JobRuntime(Protocol):
     def job_queue(self, backend: Backend, name: str) -> str:
         """Return the queue for a call by name."""
 
+    def job_priority(self, backend: Backend, name: str) -> int:
+        """Return the priority for a call by name."""
+
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""
 

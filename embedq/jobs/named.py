@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Unpack
+from typing import Any, Final, Unpack
 
 import msgspec
 
@@ -14,20 +14,25 @@ from embedq.jobs.encoding.values import UNTYPED
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.interfaces import JobBroker
 
+#: The options that a call takes from the job's declaration, unless its caller passes them.
+_DECLARED_OPTIONS: Final = frozenset({"queue", "priority"})
+
 
 class NamedJob:
     """A job whose function only the worker needs, returned by `Jobs.named`."""
 
-    def __init__(self, broker: JobBroker, stub: AnyJob, *, has_queue: bool = False) -> None:
+    def __init__(
+        self, broker: JobBroker, stub: AnyJob, missing: frozenset[str] = _DECLARED_OPTIONS
+    ) -> None:
         self._broker = broker
         self.stub = stub
-        self._has_queue = has_queue
+        self._missing = missing
         self.name = stub.name
 
     def using(self, **options: Unpack[EnqueueOptions]) -> NamedJob:
         """Return a copy that enqueues with the given options of `Job.using`."""
-        has_queue = self._has_queue or options.get("queue") is not None
-        return NamedJob(self._broker, self.stub.using(**options), has_queue=has_queue)
+        missing = frozenset(name for name in self._missing if options.get(name) is None)
+        return NamedJob(self._broker, self.stub.using(**options), missing)
 
     def enqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
         """Store a call and return its `JobHandle` once the call is durable.
@@ -38,8 +43,8 @@ class NamedJob:
             InvalidOption: No `queue` was given, and the call is part of a transaction.
         """
         job = self.stub
-        if not self._has_queue:
-            job = self._with_queue(self._broker.transactions.transaction_for(job.transaction))
+        if self._missing:
+            job = self._with_defaults(self._broker.transactions.transaction_for(job.transaction))
         return self._untyped(job.enqueue(*args, **kwargs))
 
     async def aenqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
@@ -47,22 +52,29 @@ class NamedJob:
         from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
         job = self.stub
-        if not self._has_queue:
+        if self._missing:
             transaction = await self._broker.transactions.atransaction_for(job.transaction)
-            job = await to_thread_or_here(self._with_queue, transaction)
+            job = await to_thread_or_here(self._with_defaults, transaction)
         return self._untyped(await job.aenqueue(*args, **kwargs))
 
-    def _with_queue(self, transaction: object) -> AnyJob:
-        """Look up the queue. It is not cached, because a deployment can move the job."""
+    def _with_defaults(self, transaction: object) -> AnyJob:
+        """Look up the missing options. They are not cached, because a deployment changes them."""
         if transaction is not None:
+            if "queue" not in self._missing:
+                return self.stub
             raise InvalidOption(
                 f"job {self.name!r} needs queue= in a transaction, because a call in a "
                 "transaction does not read the broker's database",
                 hint=f"pass the job's queue: broker.jobs.named({self.name!r}, queue=...)",
                 argument="transaction",
             )
-        queue = self._broker.holder.runtime.job_queue(self._broker.backend, self.name)
-        return self.stub.using(queue=queue)
+        runtime, backend = self._broker.holder.runtime, self._broker.backend
+        options: EnqueueOptions = {}
+        if "queue" in self._missing:
+            options["queue"] = runtime.job_queue(backend, self.name)
+        if "priority" in self._missing:
+            options["priority"] = runtime.job_priority(backend, self.name)
+        return self.stub.using(**options)
 
     def _untyped(self, handle: JobHandle[Any]) -> JobHandle[Any]:
         """Return a handle whose result is plain JSON, even if this broker declares the job."""

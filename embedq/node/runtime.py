@@ -41,6 +41,10 @@ class Runtime:
 
         return find_job_queue(backend, name, option="queue= to jobs.named()")
 
+    def job_priority(self, backend: Backend, name: str) -> int:
+        """Return the priority for a call by name."""
+        return backend.admin.job_priority(name)
+
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""
 

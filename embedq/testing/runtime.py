@@ -47,6 +47,14 @@ class SandboxRuntime(Runtime):
                     return spec.queue
         return name
 
+    def job_priority(self, backend: Backend, name: str) -> int:
+        """Return the job's declared priority, or 0 if the test has not imported the job."""
+        for broker in reversed(all_brokers()):
+            is_declared = any(name in (spec.jobs or ()) for spec in broker.consumers)
+            if is_declared and broker.backend is backend and (job := broker.jobs.declared(name)):
+                return job.declared_options.get("priority", 0)
+        return 0
+
     def run_due_jobs(self) -> None:
         """Run the due jobs, unless the caller is a handler, which must finish first."""
         if self.is_eager and not POSTPONES_JOBS.get():

@@ -31,6 +31,15 @@ def test_arguments_are_json_values(run, worker):
     assert worker.get_job(printed.strip()).result(TIMEOUT_S) == [7, "a=é", True]
 
 
+def test_calls_and_schedules_have_the_declared_priority(run, worker):
+    worker.job(ship, name="urgent", priority=7)
+    for options, priority in [((), 7), (("--priority", "0"), 0)]:
+        printed = run.ok("jobs", "enqueue", "urgent", "1", *options)
+        assert worker.jobs.status(printed.strip()).priority == priority
+    run.ok("schedules", "set", "s", "urgent", "--every", "1d", "--args", "[1]")
+    assert worker.jobs.run_schedule("s").status().priority == 7
+
+
 def test_options_and_unique_key_match_those_of_the_api(run, idle):
     arguments = ("jobs", "enqueue", "ship", "1", "--unique-key", "k", "--limit-key", "acme")
     first = run.json(*arguments, "--queue", "q", "--delay", "1h", "--priority", "4")

@@ -237,6 +237,15 @@ def test_empty_cancellation_of_php_and_go_equals_an_omitted_one(api, body, statu
     assert api.request("POST", f"/jobs/{job_id}/cancel", content=body).status_code == status
 
 
+@pytest.mark.parametrize(("fields", "priority"), [({}, 9), ({"priority": 0}, 0)])
+def test_job_of_another_process_has_its_declared_priority(broker, api, fields, priority):
+    broker.queue("urgent").stats()
+    broker.backend.admin.job_save_default_queues({"shop.urgent": "urgent"})
+    broker.backend.admin.job_save_priorities({"shop.urgent": 9})
+    job_id = api.enqueue("shop.urgent", **fields).json()["id"]
+    assert broker.jobs.status(job_id).priority == priority
+
+
 def test_call_skips_the_former_queue_that_a_moved_job_still_consumes(broker, api):
     job = broker.job(name="shop.moved", queue="new")(lambda: None)
     broker.job(job, name="shop.moved", queue="former")

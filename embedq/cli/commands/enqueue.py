@@ -85,8 +85,8 @@ def enqueue(
     columns of each row are further keyword arguments, and all rows are validated before the
     first call is stored.
 
-    The job's code is not imported. A worker checks the arguments when it receives the call, and
-    the job's default priority does not apply. Without --limit-key, a worker computes the key.
+    The job's code is not imported. A worker checks the arguments when it receives the call.
+    Without --limit-key, a worker computes the key.
 
     \b
     Examples:

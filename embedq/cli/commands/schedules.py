@@ -128,7 +128,7 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
             job,
             options["queue"] or find_job_queue(backend, job),
             msgspec.json.encode(call),
-            {},
+            {"priority": backend.admin.job_priority(job)},
             timetable,
             catch_up=options["catch_up"],
             overlap=options["overlap"],

@@ -120,7 +120,7 @@ class Declarations:
                 self._queues.store_signatures([job])
                 self._queues.store_failure_handlers()
                 if self._broker.holder.runner is not None:
-                    _store_default_queues(self._broker.backend, [job])
+                    _store_defaults(self._broker.backend, [job])
 
     def _log_level(self, job: AnyJob) -> int | None:
         return LEVELS.get(job.job_logs or self._broker.holder.settings.job_logs)
@@ -151,7 +151,7 @@ class Declarations:
             jobs = [
                 job for each in list(self._declared.by_queue.values()) for job in each.values()
             ]
-            _store_default_queues(backend, jobs)
+            _store_defaults(backend, jobs)
 
     def _register_queues(self) -> None:
         if self._aliases.pending:
@@ -161,11 +161,13 @@ class Declarations:
         self._queues.register_declared()
 
 
-def _store_default_queues(backend: Backend, jobs: Iterable[AnyJob]) -> None:
-    """Store the queues of a worker's jobs, for calls by name while no worker is running."""
-    queues = {job.name: job.queue for job in jobs if job.is_default_queue}
+def _store_defaults(backend: Backend, jobs: Iterable[AnyJob]) -> None:
+    """Store the queues and priorities of a worker's jobs, for calls by name."""
+    defaults = [job for job in jobs if job.is_default_queue]
+    priorities = {job.name: job.declared_options.get("priority", 0) for job in defaults}
     with suppress(StorageError):  # jobs also run without them
-        backend.admin.job_save_default_queues(queues)
+        backend.admin.job_save_default_queues({job.name: job.queue for job in defaults})
+        backend.admin.job_save_priorities(priorities)
 
 
 def _origin(job: AnyJob) -> tuple[object, object]:

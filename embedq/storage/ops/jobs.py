@@ -104,6 +104,16 @@ class SaveDefaultQueues(Op, msgspec.Struct):
             tx.execute(sql.META_SET_TEXT, (f"job_queue:{job}", queue))
 
 
+class SaveJobPriorities(Op, msgspec.Struct):
+    """Replace the stored priorities of some jobs."""
+
+    priorities: dict[str, int]
+
+    def execute(self, tx: Transaction) -> None:
+        for job, priority in self.priorities.items():
+            tx.execute(sql.META_SET, (f"job_priority:{job}", priority))
+
+
 @cache
 def _insert_results(rows: int) -> str:
     values = ",".join(["(?,?,?,?,?,?,?,?)"] * rows)

@@ -100,6 +100,24 @@ def test_call_follows_a_job_to_its_new_queue(path):
             assert named.enqueue("cat").status().queue == queue
 
 
+@pytest.mark.parametrize("queue", [None, "gpu"])
+def test_call_has_the_priority_of_the_latest_worker(path, enqueue, queue):
+    with Broker(path, durability="normal") as producer:
+        named = producer.jobs.named(NAME, queue).using(delay="1h")
+        for options in ({"priority": 7}, {}):
+            with Broker(path) as worker:
+                declare(worker, **options)
+            assert enqueue(named, "cat").status().priority == options.get("priority", 0)
+
+
+@pytest.mark.parametrize("queue", [None, "gpu"])
+def test_priority_of_a_call_overrides_the_declared_one(worker, producer, queue):
+    declare(worker, priority=7)
+    named = producer.jobs.named(NAME, queue)
+    assert named.enqueue("cat").status().priority == 7
+    assert named.using(priority=0).using(delay=1).enqueue("cat").status().priority == 0
+
+
 def test_unknown_job_needs_a_queue(broker, enqueue):
     named = broker.jobs.named(NAME)
     with pytest.raises(QueueNotFound, match="queue="):
