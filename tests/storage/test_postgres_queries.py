@@ -231,6 +231,7 @@ def arguments_of(engine):
         "queue_by_name.name": ["work", "plain"], "job_rows.name": [None, "Leaf"],
         "finished_in.queue": ["work"], "prefix": ["deleted:messages:"], "offset": [0, 1],
         "has_unfinished_run.queue": ["work", "plain"], "uses_quota.queue": ["work", "missing"],
+        "former_queues.queue": ["work", "plain"],
         "is_signed_out.session": ["a", "b"], "running": [{}, {"a": now - 5}],
         "staged.name": [None, "a"], "tally.groups": [groups],
         "last_unsuccessful_wait.state": ["done", "timeout"],

@@ -17,6 +17,7 @@ from embedq.broker.jobs.schedules import (
     affects_all_schedules,
     get_schedule,
     isolated,
+    overlaps_in_former_queue,
     redefine,
 )
 from embedq.broker.jobs.timetable import Tick, Timetable
@@ -120,10 +121,12 @@ def _enqueue(engine: Core, due: Sequence[_Due]) -> tuple[int, set[str]]:
 
 
 def _tick_task(engine: Core, seen: ScheduleRecord, tick: Tick) -> ScheduleTask:
+    skip = tick.skip or overlaps_in_former_queue(engine, seen)
+
     def update(record: ScheduleRecord) -> bool:
         if not record.dynamic or record.definition != seen.definition:
             return False  # it has just been changed, and the next run uses the new definition
-        return advance(engine, record, tick.at, tick.following, skip=tick.skip)
+        return advance(engine, record, tick.at, tick.following, skip=skip)
 
     task = ScheduleTask(engine, seen.name, update, tick=tick.at)
     task.build_call(seen.definition)

@@ -30,7 +30,7 @@ from embedq.errors import (
 from embedq.message import Draft
 from embedq.storage.ops import DeleteSchedule, MarkJobQueue, Op, SaveSchedule
 from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
+from embedq.storage.read.jobs import JOB_GROUP, ScheduleDefinition, ScheduleRecord
 from embedq.storage.rows import SCHEDULE_HEADER
 from embedq.storage.writer import Task
 
@@ -141,6 +141,8 @@ def redefine(
 def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:
     """Implement `Admin.schedule_tick`."""
     engine.prefetched.settle_finished()  # a finished run does not overlap
+    if not skip and (stored := get_schedule(engine, name)) is not None:
+        skip = overlaps_in_former_queue(engine, stored)
 
     def update(record: ScheduleRecord) -> bool:
         if record.dynamic:
@@ -225,6 +227,26 @@ def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
         lambda db: job_queries.has_unfinished_run(
             db, record.name, definition.queue, engine.now_ms()
         )
+    )
+
+
+def overlaps_in_former_queue(engine: Core, record: ScheduleRecord) -> bool:
+    """Return whether a run in a former queue makes `overlap="skip"` drop a tick.
+
+    A queue without a worker would block the schedule indefinitely, so it does not count. Call this
+    without the writer lock.
+    """
+    if record.definition.overlap != "skip":
+        return False
+    queues = engine.store.query(
+        lambda db: job_queries.former_queues(
+            db, record.name, record.definition.queue, engine.now_ms()
+        )
+    )
+    return bool(queues) and any(
+        consumer.queue in queues and consumer.group == JOB_GROUP
+        for process in engine.process_registry.processes()
+        for consumer in process.consumers
     )
 
 

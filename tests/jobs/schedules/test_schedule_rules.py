@@ -6,10 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from embedq import Broker, HostGone, LimitExceeded, StoreFailed
 from embedq.broker.jobs import dynamic_schedules, schedules
 from embedq.broker.jobs.timetable import Timetable
+from embedq.broker.monitoring.processes import ConsumerInfo, ProcessRegistry, unreported
 from embedq.storage.postgres.connection import PostgresConnection
 
 HOUR = 3600
@@ -218,6 +220,23 @@ def test_run_of_a_removed_schedule_is_an_overlap_when_it_returns(app):
     app.jobs.remove_schedule("s")
     app.define(overlap="skip")
     assert app.tick() == 0
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_call_in_the_former_queue_is_an_overlap_if_it_has_a_worker(app, monkeypatch, has_worker):
+    app.define(overlap="skip")
+    assert app.tick() == 1
+    app.job = app.job.using(queue="new")
+    app.define(overlap="skip")
+    queue = "report" if has_worker else "new"
+    consumer = ConsumerInfo(
+        name="jobs", queue=queue, group="default", pool="thread", concurrency=1, running=1, stuck=0
+    )
+    worker = replace(unreported("worker", 1), consumers=(consumer,))
+    monkeypatch.setattr(ProcessRegistry, "processes", lambda _: [worker])
+    assert app.tick() == (not has_worker)
+    app.last_run().cancel()
+    assert app.tick() == 1
 
 
 def test_backfills_and_other_schedules_are_no_overlaps(app):
