@@ -172,8 +172,8 @@ class JobHandle(Serializable, Generic[R]):
             InvalidPayload: The job has succeeded, but its result could not be stored or does not
                 match the annotation.
             TimeoutError: The job has not finished. It is not cancelled.
-            UsageError: The call would block the event loop that runs the job, or the job needs
-                consumers that the exit of this process has stopped.
+            UsageError: The call would block the event loop or the only worker that can run the
+                job, or the job needs consumers that the exit of this process has stopped.
         """
         runtime = self._broker.holder.runtime
         deadline = _deadline(_seconds(timeout))
@@ -185,7 +185,7 @@ class JobHandle(Serializable, Generic[R]):
         while (record := self._record(deadline)).state not in FINAL_STATES:
             self._unblock(record)
             if check_at <= _monotonic() < deadline:
-                check_at = self._warn_if_stalled(record)
+                check_at = self._check_stall(record, deadline)
             seconds = self._remaining(record, deadline)
             self._check_loop(record, "result()", "await handle.aresult()")
             if record.seq:
@@ -210,7 +210,7 @@ class JobHandle(Serializable, Generic[R]):
             if _is_in_job():
                 await to_thread_or_here(self._unblock, record)
             if check_at <= _monotonic() < deadline:
-                check_at = await to_thread_or_here(self._warn_if_stalled, record)
+                check_at = await to_thread_or_here(self._check_stall, record, deadline)
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
@@ -525,11 +525,36 @@ class JobHandle(Serializable, Generic[R]):
 
         return unfinished_jobs(self._broker.holder.view, record, queue)
 
-    def _warn_if_stalled(self, record: JobRecord) -> float:
-        """Warn if nothing running can complete the job. Return the time of the next check."""
+    def _is_blocked_by_caller(self, record: JobRecord) -> bool:
+        """Return whether the calling job occupies the only worker that could run this one."""
+        backend, running = self._broker.backend, job_context.current_job().waits.delivery
+        is_same_database = running.id == backend.ids.encode(running.seq)
+        if not is_same_database or not self._needed_jobs(record, running.queue):
+            return False
+        workers = [
+            (consumer.concurrency, [seq for seq, _ in consumer.calls])
+            for process in backend.admin.processes()
+            for consumer in process.consumers
+            if (consumer.queue, consumer.group) == (running.queue, JOB_GROUP)
+        ]
+        return workers == [(1, [running.seq])]
+
+    def _check_stall(self, record: JobRecord, deadline: float) -> float:
+        """Report that nothing running can complete the job. Return the time of the next check."""
         from embedq.broker.waiting import stalls  # noqa: PLC0415  # lazy import
         from embedq.jobs.inspection import explanation  # noqa: PLC0415  # lazy import
 
+        is_deadlock = False
+        if deadline == math.inf and job_in(CURRENT_JOB) is not None:
+            with suppress(EmbedqError):  # the wait reports the error
+                is_deadlock = self._is_blocked_by_caller(record)
+        if is_deadlock:
+            raise UsageError(
+                f"waiting for job {record.name!r} would never end, because the calling job "
+                "occupies the only worker of the queue that must run it",
+                hint="use embedq.gather(), which frees the worker, or declare the jobs with "
+                "different queues",
+            )
         with suppress(EmbedqError):  # the wait reports the error
             remedy = explanation.stall_remedy(record, self._broker.backend)
             if remedy and (reason := self.why_waiting()):

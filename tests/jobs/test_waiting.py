@@ -1,10 +1,11 @@
 """Waits for a job in the host and in a client, and reads after `stop`."""
 
 import asyncio
+import threading
 
 import pytest
 
-from embedq import Broker
+from embedq import Broker, UsageError
 from tests.app.harness import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -44,3 +45,37 @@ def test_stopped_broker_lists_jobs_and_schedules(tmp_path, in_memory):
         jobs, schedules = broker.jobs.list(), broker.jobs.schedules()
     assert len(jobs) == len(schedules) == 1
     assert (broker.jobs.list(), broker.jobs.schedules()) == (jobs, schedules)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_only_worker_of_a_queue_cannot_wait_for_its_job(broker, monkeypatch, is_async):
+    monkeypatch.setattr("embedq.jobs.handle.WARN_AFTER_S", 0.01)
+
+    def parent() -> str:
+        with pytest.raises(UsageError, match="only worker") as raised:
+            child.enqueue().result()
+        return raised.value.hint
+
+    async def async_parent() -> str:
+        with pytest.raises(UsageError, match="only worker") as raised:
+            await (await child.aenqueue()).aresult()
+        return raised.value.hint
+
+    child = broker.job(lambda: 1, name="child", queue="q")
+    job = broker.job(async_parent if is_async else parent, queue="q")
+    assert "gather" in job.enqueue().result(TIMEOUT_S)
+
+
+@pytest.mark.parametrize("options", [{"queue": "q", "concurrency": 2}, {"queue": "other"}])
+def test_job_can_wait_for_one_that_another_worker_runs(broker, monkeypatch, options):
+    checked = threading.Event()
+    monkeypatch.setattr("embedq.jobs.handle.WARN_AFTER_S", 0.01)
+    monkeypatch.setattr(
+        "embedq.jobs.inspection.explanation.stall_remedy",
+        lambda record, _: checked.set() if record.name == "child" else None,
+    )
+    child = broker.job(lambda: checked.wait(TIMEOUT_S), name="child", **options)
+    parent = broker.job(lambda: child.enqueue().result(), name="parent", queue="q")
+    handle = parent.enqueue()
+    assert handle.result(TIMEOUT_S) is True
+    assert handle.status().attempts == 1
