@@ -11,7 +11,7 @@ from embedq.broker.queues.registry import (
 )
 from embedq.broker.state import GroupUse
 from embedq.storage.ops import SaveJobSignatures
-from embedq.storage.ops.jobs import SaveDefaultQueues
+from embedq.storage.ops.jobs import SaveDefaultQueues, SaveJobPriorities
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.jobs import (
@@ -52,6 +52,16 @@ class JobDeclarationAdmin(AdminBase):
         """Store the queues of a starting worker's jobs, if they have changed."""
         if changed := dict(queues.items() - self.job_default_queues().items()):
             self._engine.writer.run(StoreOnlyTask(SaveDefaultQueues(changed)))
+
+    def job_priority(self, name: str) -> int:
+        """Return the priority of a job, as declared by its worker that started last."""
+        return self._engine.reader.read(job_queries.job_priorities).get(name, 0)
+
+    def job_save_priorities(self, priorities: dict[str, int]) -> None:
+        """Store the priorities of a starting worker's jobs, if they have changed."""
+        stored = self._engine.reader.read(job_queries.job_priorities)
+        if changed := {job: new for job, new in priorities.items() if new != stored.get(job, 0)}:
+            self._engine.writer.run(StoreOnlyTask(SaveJobPriorities(changed)))
 
     def job_save_failure_handlers(
         self, declared: list[FailureHandler], modules: list[str] | None
