@@ -23,6 +23,7 @@ from uuid import UUID
 import msgspec
 
 from embedq.clock import SystemClock
+from embedq.jobs.step_errors.http_headers import is_credential, without_credentials
 from embedq.jobs.step_errors.omitted import (
     CREDENTIAL,
     SUBSTITUTE,
@@ -67,7 +68,7 @@ BODY_TIMEOUT_S, LOOP_BODY_TIMEOUT_S = 5.0, 1.0
 TOO_LARGE: Final = "exceeds the limit of 1 MiB for a stored error"
 UNSUPPORTED: Final = "has a type that cannot be stored"
 _TOO_DEEP: Final = "contains itself or is nested too deeply to be stored"
-_CONFIDENTIAL: Final = "is not stored because it can contain credentials"
+CONFIDENTIAL: Final = "is not stored because it can contain credentials"
 _INCOMPLETE: Final = "is a response body that was too large or arrived too late to be stored"
 
 CONVERTED: Final[dict[str, type]] = {
@@ -345,7 +346,10 @@ class Encoder:
             except AttributeError:  # a time zone that has no name
                 return self._reference(value, scope)
             plain = self._part(partial(self._fallback, value, scope))
-            return self._typed("converted", cls, plain, data=self._value(data, scope))
+            stored = self._typed("converted", cls, plain, data=self._value(data, scope))
+            if _has_items(value) and any(is_credential(name) for name, _ in value.items()):
+                stored["lacks_credentials"] = True
+            return stored
         if is_record(cls):
             # A reference to the object from one of its attributes is omitted.
             self._seen[id(value)] = _Seen(value, {"omitted": _TOO_DEEP}, 80)
@@ -355,7 +359,7 @@ class Encoder:
         if isinstance(value, Mapping):
             return self._mapping(value, scope)
         attributes = attributes_of(value)
-        omitted = dict.fromkeys(confidential_names(cls, attributes), _CONFIDENTIAL)
+        omitted = dict.fromkeys(confidential_names(cls, attributes), CONFIDENTIAL)
         omitted |= {k: "is a private attribute" for k in attributes if k.startswith("_")}
         attributes = dict(http_properties(value, attributes)) | attributes
         headers = attributes.get("headers") if "headers" not in omitted else None
@@ -369,13 +373,14 @@ class Encoder:
 
     def _fallback(self, value: Any, scope: _Scope) -> object:  # noqa: ANN401
         """Return what replaces a converted mapping if its class is not defined in a replay."""
-        if callable(getattr(value, "items", None)):
-            return {"headers": [self._items(each, scope) for each in islice(value.items(), 100)]}
+        if _has_items(value):
+            headers = without_credentials(islice(value.items(), 100))
+            return {"headers": [self._items(each, scope) for each in headers]}
         return None
 
     def _record(self, value: Any, cls: type, scope: _Scope) -> _Json:  # noqa: ANN401
         attributes, properties = attributes_of(value), {}
-        omitted = dict.fromkeys(confidential_names(cls, attributes), _CONFIDENTIAL)
+        omitted = dict.fromkeys(confidential_names(cls, attributes), CONFIDENTIAL)
         if is_http_message(cls):
             scope = _Scope(scope.depth, is_internal=True)
             properties = dict(http_properties(value, attributes))
@@ -440,6 +445,10 @@ class Encoder:
 def class_name(cls: type) -> tuple[str, str]:
     """Return the module and qualified name of a class."""
     return str(cls.__module__), cls.__qualname__
+
+
+def _has_items(value: object) -> bool:
+    return callable(getattr(value, "items", None))
 
 
 def _shared_with_args(attributes: _Json, args: tuple[object, ...]) -> _Json:

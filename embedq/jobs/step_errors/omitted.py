@@ -15,6 +15,8 @@ from embedq.jobs.step_errors.substitutions import Substitutions
 SUBSTITUTE: Final = "_embedq_substitute"
 #: The names of mapping keys whose values are not stored.
 CREDENTIAL: Final = re.compile("authorization|cookie|key|token|secret|password", re.IGNORECASE)
+#: The text of a placeholder.
+NOT_STORED: Final = "<not stored>"
 _REMEDY: Final = (
     "read the value inside the step, and raise an exception that contains only what the job needs"
 )
@@ -85,7 +87,7 @@ class Refusal(NamedTuple):
         if _is_inspecting.get():
             raise NotStoredError(self.reason)
         self.warn()
-        return "<not stored>"
+        return NOT_STORED
 
 
 class Omitted:

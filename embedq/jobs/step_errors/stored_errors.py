@@ -25,7 +25,14 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from embedq.broker.redaction.redaction import HIDDEN
-from embedq.jobs.step_errors.error_encoder import CONVERTED, TOO_LARGE, UNSUPPORTED, Encoder
+from embedq.jobs.step_errors.error_encoder import (
+    CONFIDENTIAL,
+    CONVERTED,
+    TOO_LARGE,
+    UNSUPPORTED,
+    Encoder,
+)
+from embedq.jobs.step_errors.http_headers import class_with_placeholders, is_credential
 from embedq.jobs.step_errors.omitted import (
     CREDENTIAL,
     SUBSTITUTE,
@@ -293,7 +300,7 @@ class _Decoder:
         if kind == "enum":
             return cls(self._value(plain, path))
         if kind == "converted":
-            return CONVERTERS[short_name(cls)].from_data(cls, self._value(stored["data"], path))
+            return self._converted(stored, cls, path)
         return self._record(stored, cls, path)
 
     # Objects
@@ -302,12 +309,22 @@ class _Decoder:
         fields = with_body_members(fields) if cls is None else fields
         return StoredObject(Refusal(self._reader, path, "was not stored"), stored, cls, fields)
 
+    def _converted(self, stored: _Json, cls: type, path: str) -> object:
+        converter = CONVERTERS[short_name(cls)]
+        if stored.get("lacks_credentials"):
+            cls = class_with_placeholders(cls, partial(self._credential, path))
+        return converter.from_data(cls, self._value(stored["data"], path))
+
+    def _credential(self, path: str, key: object) -> Omitted:
+        return self._omitted(f"{path}[{key!r}]", CONFIDENTIAL)
+
     def _mapping(self, stored: _Json, pairs: list[Any], cls: type | None, path: str) -> object:
         items = self._value(pairs, path)
+        if stored.get("lacks_credentials"):
+            items = [(k, self._credential(path, k) if is_credential(k) else v) for k, v in items]
         if keys := self._value(stored.get("keys"), path):  # some values were omitted
-            reason = "is not stored because it can contain credentials"
             hidden = [key for key in keys if CREDENTIAL.search(str(key))]
-            items += [(key, self._omitted(f"{path}[{key!r}]", reason)) for key in hidden]
+            items += [(key, self._credential(path, key)) for key in hidden]
             positions = {key: position for position, key in enumerate(keys)}
             items.sort(key=lambda pair: positions.get(pair[0], 0))
         return StoredMapping(Refusal(self._reader, path, "was not stored"), stored, cls, items)

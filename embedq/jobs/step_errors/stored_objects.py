@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from embedq.jobs.step_errors.http_headers import without_credentials
 from embedq.jobs.step_errors.omitted import SUBSTITUTE
 
 #: The classes whose subclasses are stored as their content and their attributes.
@@ -70,7 +71,7 @@ def _time(cls: Any, data: list[Any]) -> object:  # noqa: ANN401
 
 
 def _message_data(message: Any) -> object:  # noqa: ANN401
-    return [list(map(list, message.raw_items())), message.get_payload()]
+    return [list(map(list, without_credentials(message.raw_items()))), message.get_payload()]
 
 
 def _message(cls: Any, data: list[Any]) -> object:  # noqa: ANN401
@@ -104,10 +105,10 @@ CONVERTERS: Final[dict[str, Converter]] = {
     "email.Message": Converter(_message_data, _message),
     "fractions.Fraction": Converter(str),
     "http.HTTPMessage": Converter(_message_data, _message),
-    "httpx.Headers": Converter(lambda headers: headers.raw),
+    "httpx.Headers": Converter(lambda headers: without_credentials(headers.raw)),
     "httpx.URL": Converter(str),
     "io.BytesIO": Converter(lambda v: None if v.closed else [v.getvalue(), v.tell()], _buffer),
-    "requests.CaseInsensitiveDict": Converter(dict),
+    "requests.CaseInsensitiveDict": Converter(lambda v: dict(without_credentials(v.items()))),
 }
 
 

@@ -17,7 +17,7 @@ from tests.jobs.workflows.error_shapes import MIB, READER, Refused, again
 
 HEAD = (
     b"HTTP/1.1 429 Slow Down\r\nContent-Type: text/plain; charset=latin-1\r\n"
-    b"Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nRetry-After: 7\r\n"
+    b"Set-Cookie: a=secret\r\nSet-Cookie: b=secret\r\nVia: 1\r\nVia: 2\r\nRetry-After: 7\r\n"
 )
 
 
@@ -88,7 +88,7 @@ def test_urllib_error_is_readable_in_both_runs(framing, size, client_context):
             with each:
                 assert (each.code, each.status, each.reason) == (429, 429, "Slow Down")
                 assert (each.url, each.geturl(), str(each)) == (url, url, str(error))
-                assert each.headers.get_all("set-cookie") == ["a=1", "b=2"]
+                assert each.headers.get_all("via") == ["1", "2"]
                 assert each.info().get_content_charset() == "latin-1"
                 assert (each.getheader("retry-after"), type(each)) == ("7", type(error))
                 assert start + each.readline() + each.fp.read(1) + each.read() == body
@@ -144,6 +144,33 @@ def test_url_error_keeps_its_reason():
     assert (type(reason), reason.errno, str(again(error))) == (socket.gaierror, -2, str(error))
 
 
+def check_cookie_is_a_placeholder(headers):
+    assert ("Set-Cookie" in headers, headers.get("Cookie")) == (True, None)
+    assert "<not stored>" in f"{dict(headers)}"
+    for value in (headers["set-cookie"], headers.get("Set-Cookie")):
+        with pytest.raises(Refused, match="credentials"):
+            value.split(";")
+
+
+def test_cookie_in_an_error_of_urllib_is_a_placeholder(client_context):
+    with serving(framed("length", b"")) as (url, _), fetch(url, client_context) as error:
+        with again(error) as replayed:
+            check_cookie_is_a_placeholder(replayed.headers)
+            with pytest.raises(Refused, match="credentials"):
+                replayed.headers.get_all("set-cookie")[1].split(";")
+        assert error.headers.get_all("set-cookie") == ["a=secret", "b=secret"]
+
+
+def test_cookie_is_refused_in_a_process_that_lacks_the_class_of_the_headers():
+    error = ValueError("failed")
+    error.headers = requests.structures.CaseInsensitiveDict({"Set-Cookie": "secret"})
+    data = encode_error(error)
+    replayed = decode_error(data.replace(b"CaseInsensitiveDict", b"Missing"), READER)
+    assert b"secret" not in data
+    with pytest.raises(Refused, match="credentials"):
+        replayed.headers.get("set-cookie")
+
+
 @pytest.mark.parametrize("library", ["requests", "httpx", "httpx2"])
 def test_response_of_a_library_has_its_methods(library, client_context):
     if (library := pytest.importorskip(library)) is not requests:
@@ -158,8 +185,12 @@ def test_response_of_a_library_has_its_methods(library, client_context):
     data = encode_error(raised.value)
     assert b"secret" not in data
     response = decode_error(data, READER).response
-    for name in ("status_code", "text", "content", "headers", "url", "elapsed", "is_redirect"):
+    for name in ("status_code", "text", "content", "url", "elapsed", "is_redirect"):
         assert getattr(response, name) == getattr(original, name)
+    assert dict(response.headers.items()).keys() == dict(original.headers.items()).keys()
+    assert response.headers["via"] == original.headers["via"] == "1, 2"
+    check_cookie_is_a_placeholder(response.headers)
+    check_cookie_is_a_placeholder(again(again(raised.value)).response.headers)
     assert (type(response), response.request.method) == (type(original), "GET")
     with pytest.raises(ValueError):  # noqa: PT011
         response.json()
