@@ -22,6 +22,7 @@ import msgspec
 
 from embedq.jobs.encoding.codec import Call, parse_call
 from embedq.jobs.workflows.default_fields import Omits, without_defaults
+from embedq.jobs.workflows.item_order import ItemOrders, item_orders, unordered
 from embedq.serialization.pydantic_dump import without_marks
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class _Digest(msgspec.Struct, array_like=True, omit_defaults=True):
     jobs: dict[str, dict[str, _Argument]]
     #: The digest of the same calls without their default fields, if they have any.
     without_defaults: str = ""
+    item_orders: ItemOrders = []
 
 
 _decode: Final = msgspec.json.Decoder(_Digest).decode
@@ -69,7 +71,7 @@ def digest_calls(bodies: Iterable[bytes]) -> str:
             *call.kwargs.items(),
         ]
         for key, value in arguments:
-            values[index].setdefault(key, []).append(b"%d %b" % (position, _unordered(value)))
+            values[index].setdefault(key, []).append(b"%d %b" % (position, unordered(value)))
     counts = Counter(order)
     jobs = {
         job: {
@@ -85,13 +87,22 @@ def digest_calls(bodies: Iterable[bytes]) -> str:
 
 
 def digest_to_store(digest: str, bodies: Sequence[bytes], jobs: Mapping[str, AnyJob]) -> str:
-    """Add the second digest to that of calls. It is slower, so a replay omits it."""
+    """Add the second digest and the order of lists. They are slower, so a replay omits them."""
     if not any(_has_container(parse_call(body)) for body in bodies):
         return digest
-    if (second := digest_calls(_without_defaults(bodies, jobs))) == digest:
-        return digest
-    both = msgspec.structs.replace(_decode(digest), without_defaults=second)
-    return msgspec.json.encode(both).decode()
+    stored = _decode(digest)
+    if (second := digest_calls(_without_defaults(bodies, jobs))) != digest:
+        stored.without_defaults = second
+    stored.item_orders = item_orders(bodies, jobs)
+    return msgspec.json.encode(stored).decode()
+
+
+def stored_item_orders(digest: str) -> ItemOrders:
+    """Return the order of the lists in a stored digest. Those up to 0.10.0 have none."""
+    try:
+        return _decode(digest).item_orders
+    except msgspec.DecodeError:
+        return []
 
 
 def _has_container(call: Call) -> bool:
@@ -104,29 +115,6 @@ def _without_defaults(
     return [
         without_defaults(jobs[each.job].codec, each, omits) for each in map(parse_call, bodies)
     ]
-
-
-def _unordered(value: msgspec.Raw) -> bytes:
-    """Sort the items of a value, because the order of a set differs between processes."""
-    data = bytes(value)
-    if data[0] not in b"[{":
-        return data
-    if data.count(b"[") + data.count(b"{") > 1:
-        with suppress(ValueError, RecursionError):
-            return _sorted_json(data)
-    return data[:1] + b",".join(sorted(data[1:-1].split(b",")))
-
-
-def _sorted_json(data: bytes) -> bytes:
-    if data[:1] == b"[":
-        items = msgspec.json.decode(data, type=list[msgspec.Raw])
-        return b"[%b]" % b",".join(sorted(map(_sorted_json, map(bytes, items))))
-    if data[:1] == b"{":
-        fields = msgspec.json.decode(data, type=dict[str, msgspec.Raw]).items()
-        return b"{%b}" % b",".join(
-            sorted(b"%a:%b" % (key, _sorted_json(bytes(each))) for key, each in fields)
-        )
-    return data
 
 
 def calls_differ(

@@ -25,7 +25,9 @@ from embedq.jobs.encoding.values import ValueCodec
 from embedq.jobs.handle import JobHandle
 from embedq.jobs.running.attempt import call_store
 from embedq.jobs.running.failures import job_error, redrive_command
-from embedq.jobs.workflows.mismatches import function_name
+from embedq.jobs.workflows.call_digest import stored_item_orders
+from embedq.jobs.workflows.item_order import has_sequence, is_reordered, item_orders
+from embedq.jobs.workflows.mismatches import function_name, reordered_list
 from embedq.jobs.workflows.waits import Waits
 from embedq.message import Draft
 from embedq.storage.read.workflows import ChildFailure, ChildPage, WaitRecord
@@ -170,7 +172,20 @@ def child_results(
         waits.refuse(error)
     if mismatches and not return_exceptions:  # last, because a parent can compensate a failure
         raise waits.permanent(mismatches[0])
+    _check_item_order(waits, wait, calls, values)
     return values
+
+
+def _check_item_order(
+    waits: Waits, wait: WaitRecord, calls: list[JobCall[Any]], results: list[Any]
+) -> None:
+    """Fail the job if the items of `results` can belong to another order of an argument."""
+    stored = stored_item_orders(wait.digest)
+    if stored and any(map(has_sequence, results)):
+        jobs = {call.job.name: call.job for call in calls}
+        current = item_orders((call.body for call in calls), jobs)
+        if is_reordered(stored, current) and not waits.journal.accepts(f"order of {wait.name}"):
+            waits.refuse(reordered_list(wait))
 
 
 def _child_value(

@@ -46,7 +46,7 @@ def _strip(value: object, data: msgspec.Raw, omits: Omits) -> msgspec.Raw:
     bracket = bytes(memoryview(data)[:1])
     cls: Any = type(value)
     parts: object
-    if bracket == b"{" and (fields := _fields(cls)):
+    if bracket == b"{" and (fields := record_fields(cls)):
         parts = members = _split_object(data)
         for field, item, is_default in _values(value, fields, omits):
             for key in members.keys() & field.keys:
@@ -54,7 +54,7 @@ def _strip(value: object, data: msgspec.Raw, omits: Omits) -> msgspec.Raw:
                     del members[key]
                 else:
                     members[key] = _strip(item, members[key], omits)
-    elif bracket == b"[" and (fields := _fields(cls)):
+    elif bracket == b"[" and (fields := record_fields(cls)):
         pairs = [*zip(_values(value, fields, omits), _split_array(data), strict=False)]
         while pairs and pairs[-1][0][2]:
             pairs.pop()
@@ -89,7 +89,8 @@ def _is_default(value: object, default: object) -> bool:
 
 
 @lru_cache(maxsize=1_000)
-def _fields(cls: type[Any]) -> tuple[_Field, ...]:
+def record_fields(cls: type[Any]) -> tuple[_Field, ...]:
+    """Return the fields of a data class of any supported library, or none for another class."""
     if issubclass(cls, msgspec.Struct):
         return tuple(
             _Field(each.name, (each.encode_name,), _default(each.default, each.default_factory))

@@ -54,6 +54,16 @@ def mismatch(
     return None
 
 
+def reordered_list(wait: WaitRecord) -> UsageError:
+    """Return the error for calls that differ only in the order of the items in an argument."""
+    return UsageError(
+        f"{function_name(wait)} {wait.name!r} has an argument whose items are in another order "
+        "than in an earlier run of this job, so the stored results may not match them",
+        hint="sort the list, or compute it in embedq.step; to repair this job, restore the order "
+        "and redrive it, or redrive it with --accept-changes if the order does not matter",
+    )
+
+
 def changing_name(
     request: WaitRequest, stored: Reversible[WaitRecord], reached: Container[str]
 ) -> UsageError | None:

@@ -380,6 +380,42 @@ def test_equivalent_calls_get_the_stored_results(app, box, change):
     assert gather_in_two_runs(app, [first], [second]).result() == [7]
 
 
+@dataclass
+class Chunk:
+    texts: list[str]
+    tags: set[str]
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [list, lambda texts: {"all": [[], texts]}, lambda texts: Chunk(texts, set())],
+    ids=["list", "nested", "record"],
+)
+def test_list_of_results_is_not_returned_for_a_list_in_another_order(app, box, shape):
+    def child(value):
+        return {"sizes": [1, 2]}
+
+    child.__annotations__["value"] = type(shape([]))
+    call = app.job(child).call
+    handle = gather_in_two_runs(app, [call(shape(["a", "bb"]))], [call(shape(["bb", "a"]))])
+    with pytest.raises(JobFailed, match="items are in another order"):
+        handle.result()
+    app.jobs.redrive([handle.id], accept_changes=True)
+    assert handle.result() == [{"sizes": [1, 2]}]
+
+
+def test_order_of_sets_and_keys_is_ignored_although_the_result_is_a_list(app, box):
+    @app.job
+    def child(tags: set[int], chunks: dict[str, Chunk], ids: dict[str, set[int]]):
+        return [1, 2]
+
+    chunks = {"a": Chunk(["x", "y"], {"z"}), "b": Chunk([], set())}
+    first = child.call({0, 8}, chunks, {"a": {0, 8}})
+    second = child.call({8, 0}, dict(reversed(chunks.items())), {"a": {8, 0}})
+    assert first.body.count(b"[0,8]") == second.body.count(b"[8,0]") == 2
+    assert gather_in_two_runs(app, [first], [second]).result() == [[1, 2]]
+
+
 def test_job_with_changed_calls_is_repaired_by_a_new_gather_name(app, box):
     child, names, numbers = app.job(invert), ["all"], [4, 2, 1]
     job = app.job(lambda: gather(names[0], [child.call(numbers.pop())]), name="parent")
