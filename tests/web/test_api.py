@@ -664,10 +664,13 @@ def test_signal_with_a_key_is_received_once(broker, any_api):
     assert shipped == ["first", "second"]
 
 
-def test_signal_with_a_new_key_can_repeat_the_value(shop, api):
+def test_signal_with_a_new_key_is_refused_although_it_has_the_same_value(shop, api):
     job_id = api.enqueue("shop.approve").json()["id"]
-    responses = [api.signal(job_id, "other", 1, key).json() for key in ("a", "b" * 300)]
-    assert [each["duplicate"] for each in responses] == [False, True]
+    assert api.signal(job_id, "other", 1, "a" * 300).json()["duplicate"] is False
+    refused = api.signal(job_id, "other", 1, "b")
+    assert_problem(refused, 409)
+    assert "from another event" in refused.json()["detail"]
+    assert api.signal(job_id, "other", 1).json()["duplicate"] is True
 
 
 def test_refusal_of_a_failed_job_says_how_to_correct_its_signal(broker, api):

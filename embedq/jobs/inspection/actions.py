@@ -41,7 +41,6 @@ _ACCEPTED_SIGNALS: Final = {
     SignalOutcome.KEPT_FOR_REDRIVE: ActionOutcome.KEPT_FOR_REDRIVE,
     SignalOutcome.REPLACED: ActionOutcome.REPLACED,
     SignalOutcome.REPEATED: ActionOutcome.DUPLICATE,
-    SignalOutcome.VALUE_PRESENT: ActionOutcome.DUPLICATE,
 }
 
 
@@ -358,6 +357,10 @@ def _refusal(
         SignalOutcome.OTHER_VALUE: (
             "it already has another value for this name",
             "the job has continued with that value, so it is final" if has_failed else one_value,
+        ),
+        SignalOutcome.VALUE_PRESENT: (
+            "it already has the same value for this name from another event",
+            "send a new event again after continue_as; to repeat a request, use the same key",
         ),
         SignalOutcome.NEEDS_REPLACE: (
             "it already has another value for this name, which its redrive will use",
