@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Reversible
-from itertools import islice
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from embedq.broker.jobs.suspension import WaitRequest
 from embedq.errors import UsageError
 from embedq.storage.read.workflows import WaitRecord
 
-#: A job fails at this many names in a row for one gather with the same calls.
-_NAMES_FOR_SAME_CALLS: Final = 3
 _RENAME_HINT: Final = "rename the step, then redrive the job with --accept-changes"
 _OTHER_CALLS_HINT: Final = (
     "compute the arguments in embedq.step, and build the calls from its result; to repair "
@@ -65,26 +62,21 @@ def reordered_list(wait: WaitRecord) -> UsageError:
 
 
 def changing_name(
-    request: WaitRequest, stored: Reversible[WaitRecord], reached: Container[str]
+    request: WaitRequest, stored: Iterable[WaitRecord], is_unreached: Callable[[str], bool]
 ) -> UsageError | None:
-    """Return an error if the latest runs have each enqueued a gather's calls by another name."""
+    """Return an error if an earlier run has enqueued a new gather's calls by another name."""
     if not request.total:
         return None
-    at_position = (
-        wait
-        for wait in reversed(stored)
-        if (wait.kind, wait.position) == ("gather", request.position) and wait.name not in reached
-    )
-    earlier = list(islice(at_position, _NAMES_FOR_SAME_CALLS - 1))
-    if sum(wait.digest == request.digest for wait in earlier) + 1 < _NAMES_FOR_SAME_CALLS:
-        return None
-    return UsageError(
-        f"{function_name(request)} {request.name!r} was named {earlier[0].name!r} and "
-        f"{earlier[1].name!r} in the previous runs of this job, so each resumption enqueues its "
-        "children again",
-        hint="use the same name in every run, or compute the name in embedq.step; then "
-        "redrive the job with --accept-changes",
-    )
+    for wait in stored:
+        is_at_position = (wait.kind, wait.position) == ("gather", request.position)
+        if is_at_position and wait.digest == request.digest and is_unreached(wait.name):
+            return UsageError(
+                f"{function_name(request)} {request.name!r} was named {wait.name!r} in an earlier "
+                "run of this job, so it would enqueue the same children again",
+                hint="use the same name in every run, or compute the name in embedq.step; to run "
+                "the children again, redrive the job with --accept-changes",
+            )
+    return None
 
 
 def function_name(wait: WaitRequest | WaitRecord) -> str:

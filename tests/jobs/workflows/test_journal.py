@@ -18,6 +18,7 @@ from embedq import (
     JobNotFound,
     Retry,
     RetryPolicy,
+    agather,
     current_job,
     gather,
     sleep,
@@ -541,10 +542,22 @@ def test_gather_that_enqueues_the_same_calls_by_a_new_name_in_every_run_is_stopp
     handle = job.enqueue()
     with pytest.raises(JobFailed, match="use the same name in every run"):
         handle.result()
-    assert len(box.calls(child)) == 2
+    assert len(box.calls(child)) == 1
     name = str
     app.jobs.redrive([handle.id])
     assert handle.result() == [0]
+
+
+def test_async_job_does_not_enqueue_the_same_calls_by_a_new_name(app, box):
+    child, name = app.job(lambda: 1, name="child"), Service()
+
+    @app.job
+    async def job():
+        await agather(f"all-{name()}", [child.call()])
+
+    with pytest.raises(JobFailed, match="use the same name in every run"):
+        job.enqueue().result()
+    assert len(box.calls(child)) == 1
 
 
 @pytest.mark.slow
