@@ -19,8 +19,10 @@ from embedq.jobs.workflows.code_digest import (
     function_digest,
     live_digests,
     loaded_digests,
+    text_digest,
     wrapped_functions,
 )
+from embedq.jobs.workflows.name_constants import constant_text, constants_of
 from embedq.storage.read.journal import CodeDigest, StoredCode
 
 #: The module and the name under which the job's own function is stored. Both can change.
@@ -47,9 +49,14 @@ class CodeRecord:
         self._stored = set(stored.functions if stored.python == PYTHON else ())
         #: The functions that this run has found among the callers, by the `id` of their code.
         self._seen: dict[int, tuple[CodeType, list[CodeDigest]]] = {}
+        #: The texts of their constants by module and path, until one is part of a step's name.
+        self._constants: dict[tuple[str, str], str] = {}
+        #: The constants that have been part of a name.
+        self._naming: dict[tuple[str, str], CodeDigest] = {}
         if own is not None:
             found = CodeDigest(_OWN, _OWN, function_digest(own), is_named=True)
             self._seen[id(own.__code__)] = (own.__code__, [found])
+            self._add_constants(own.__code__, own.__globals__)
         self.is_changed = any(map(self._differs, self._stored))
         #: Whether the run has started with entries that other code may have written.
         self.has_other_entries = self.is_changed or (has_entries and not self._stored)
@@ -63,6 +70,8 @@ class CodeRecord:
         namespace = self._namespace(stored.module)
         if not stored.is_named or namespace is None:  # the job may import the module later
             return False
+        if (text := constant_text(namespace, stored.name)) is not None:
+            return stored.digest != text_digest(text)
         return stored.digest not in loaded_digests(namespace, stored.name)
 
     def _namespace(self, module: str) -> Mapping[str, Any] | None:
@@ -78,10 +87,25 @@ class CodeRecord:
             if id(code) not in self._seen:
                 found = self._describe(frame)
                 self._seen[id(code)] = (code, [found, *self._aliases(frame, frames)])
+                self._add_constants(code, frame.f_globals)
                 if self._replaces_stored(found, frame):
                     self.is_changed, self.has_other_entries, self.is_current = True, True, False
             is_stored = is_stored and self._seen[id(code)][1][0] in self._stored
         return is_stored
+
+    def _add_constants(self, code: CodeType, namespace: Mapping[str, Any]) -> None:
+        module = self._module(namespace)
+        for path, text in constants_of(code, namespace):
+            self._constants[module, path] = text
+
+    def note_name(self, name: str) -> None:
+        """Record the constants of the callers that are part of the name of a step or wait."""
+        if not self._constants:
+            return
+        for key, text in self._constants.copy().items():
+            if text in name:
+                self._naming.setdefault(key, CodeDigest(*key, text_digest(text), is_named=True))
+                self._constants.pop(key, None)
 
     def _describe(self, frame: FrameType) -> CodeDigest:
         name, value = frame.f_code.co_qualname, digest(frame.f_code)
@@ -133,7 +157,8 @@ class CodeRecord:
         return found.digest in live and not digests <= live  # `gc.freeze` hides all of them
 
     def _all_seen(self) -> list[CodeDigest]:
-        return [*dict.fromkeys(each for _, found in list(self._seen.values()) for each in found)]
+        functions = (each for _, found in list(self._seen.values()) for each in found)
+        return [*dict.fromkeys(functions), *self._naming.copy().values()]
 
     def unsaved(self) -> StoredCode | None:
         """Return the digests that the next entry of the journal adds to the stored ones."""

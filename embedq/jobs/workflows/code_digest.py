@@ -59,6 +59,11 @@ def function_digest(function: FunctionType) -> str:
     return _hash(parts) if parts[1:] else parts[0]
 
 
+def text_digest(text: str) -> str:
+    """Return the digest of a constant."""
+    return _hash(text)
+
+
 def _hash(parts: object) -> str:
     return blake2b(ascii(parts).encode(), digest_size=8).hexdigest()
 

@@ -98,6 +98,7 @@ class Start:
             journal.note_handled(journal.receipts.take(caller, names))
             journal.note_handled(journal.receipts.handed_over(caller, names))
         _note_code(run, caller)
+        journal.code.note_name(name)
         journal.resumed.note_start(caller, name)
         self._is_resumed = False
         if not journal.code.is_current:

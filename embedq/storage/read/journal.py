@@ -77,7 +77,10 @@ class StepError(msgspec.Struct, frozen=True):
 
 
 class CodeDigest(msgspec.Struct, frozen=True, array_like=True):
-    """A function that has called a step or wait. If it `is_named`, its module leads to it."""
+    """A function that has called a step or wait, or a constant that has named one.
+
+    If it `is_named`, its module leads to it.
+    """
 
     module: str
     name: str

@@ -1,5 +1,7 @@
 """Changed code cannot replace a finished step, and `patched` changes a workflow safely."""
 
+from textwrap import dedent
+
 import pytest
 
 import embedq
@@ -81,6 +83,34 @@ def test_renamed_step_is_a_dead_letter(app, box, code, shape, remedy):
         code.deploy(old)
     status = redrive(app, box, handle, accept_changes=remedy == "accept")
     assert (status.state, len(code.effects)) == ("succeeded", 1 + (remedy == "accept"))
+
+
+CONSTANTS = {
+    "global": ('NAME = "charge"', "NAME"),
+    "prefix": ('NAME = "charge"', 'f"{NAME}-1"'),
+    "class": ('class Steps: PAY = "charge"', "Steps.PAY"),
+    "enum": ('import enum\nclass Steps(enum.Enum): PAY = "charge"', "Steps.PAY.value"),
+    "module": ('steps = type(asyncio)("steps")\nsteps.PAY = "charge"', "steps.PAY"),
+}
+
+
+@pytest.mark.parametrize("kind", CONSTANTS)
+def test_changed_constant_does_not_repeat_the_step_that_it_names(app, box, code, kind):
+    definition, name = CONSTANTS[kind]
+    old = f"{definition}\ndef pay(): step({name}, do, 1)\ndef job(): pay(); wait_for('go')"
+    handle = resume(box, code, old, old.replace("charge", "pay"))
+    with pytest.raises(JobFailed, match=r"(?s)'pay.*'charge.*--accept-changes"):
+        handle.result()
+    assert code.effects == [1]
+    assert redrive(app, box, handle, accept_changes=True).state == "succeeded"
+
+
+def test_constant_that_names_no_step_is_not_part_of_the_code(box, code):
+    old = 'HOST, PREFIX = "first", "mail-"\n' + dedent(DATA).replace(
+        "step(name, do, name)", "HOST and step(PREFIX + name, do, name)"
+    )
+    handle = resume(box, code, old, old.replace("first", "second"), sent=code.effects)
+    assert (handle.result(), code.effects) == (True, ["a", "b", "c"])
 
 
 @pytest.mark.parametrize("shape", SHAPES)
