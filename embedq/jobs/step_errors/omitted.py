@@ -77,6 +77,8 @@ class Refusal(NamedTuple):
 
     def warn(self) -> None:
         """Record that the job can see a placeholder without a refusal."""
+        substitutions = self.reader.substitutions
+        substitutions.placeholder = substitutions.placeholder or (self.reader.step, self.path)
         self.reader.warn(
             f"a placeholder replaces {self.path}, which {self.reason}; if a branch or a result "
             f"depends on it, {_REMEDY}"

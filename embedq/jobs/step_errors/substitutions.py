@@ -28,6 +28,8 @@ class Substitutions:
     def __init__(self) -> None:
         #: Steps and problems. They are logged later, because a log handler can be what adds one.
         self.warnings: set[tuple[str, str]] = set()
+        #: The step and the path of a placeholder on which the job can have based a branch.
+        self.placeholder: tuple[str, str] | None = None
         #: By class name: the step, and whether a class has been created with that name since.
         self.watched: dict[str, tuple[str, Callable[[], bool]]] = {}
         #: Set if the job must run again. It fails the job after `RUNS_MAX` runs.

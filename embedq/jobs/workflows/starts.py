@@ -9,6 +9,7 @@ from types import FrameType
 from typing import Final, NoReturn, Protocol
 
 from embedq.errors import UsageError
+from embedq.jobs.step_errors.substitutions import Substitutions
 from embedq.jobs.workflows.callers import Caller
 from embedq.jobs.workflows.concurrency import RunningStep, enclosing_steps, pauses_until
 from embedq.jobs.workflows.journal import Journal
@@ -24,6 +25,7 @@ class Run(Protocol):
 
     running: set[RunningStep]
     origins: list[list[FrameType]]
+    substitutions: Substitutions
 
     @property
     def journal(self) -> Journal:
@@ -101,19 +103,25 @@ class Start:
         journal.code.note_name(name)
         journal.resumed.note_start(caller, name)
         self._is_resumed = False
-        if not journal.code.is_current:
+        #: Set if the run can be in another branch because of a part of an error that it lacks.
+        self._placeholder = None
+        if not journal.state.code.is_accepted:
+            self._placeholder = run.substitutions.placeholder
+        may_differ = self._placeholder is not None or not journal.code.is_current
+        if may_differ:
             self._is_resumed = journal.resumed.includes(caller, enclosing)
             if journal.has_stopped_at(name):
                 journal.resumed.add(caller, name)
             elif self._is_resumed and name in journal.results:
                 journal.resumed.discard(caller)
-        #: Whether the caller must call `check`, because other code may have written the journal.
-        self.needs_check = not (journal.code.is_current or journal.has_entry(name))
+        #: Whether the caller must call `check`, because the run can differ from earlier ones.
+        self.needs_check = may_differ and not journal.has_entry(name)
 
     def is_allowed(self) -> bool:
         """Return whether the step or wait cannot be a replacement for a finished one."""
         journal = self._run.journal
-        if not journal.code.is_changed or journal.unreached.is_known(self._name):
+        is_suspect = journal.code.is_changed or self._placeholder is not None
+        if not is_suspect or journal.unreached.is_known(self._name):
             return True
         if self._is_resumed or self._name in journal.state.code.unfinished:
             return True
@@ -140,6 +148,15 @@ class Start:
         shown = ", ".join(map(repr, names[:_NAMES_SHOWN]))
         if others := len(names[_NAMES_SHOWN:]):
             shown += f" and {pluralize(others, 'other')}"
+        if self._placeholder is not None and not self._run.journal.code.is_changed:
+            step, path = self._placeholder
+            return UsageError(
+                f"the stored error of step {step!r} lacks {path}, and the job would start the new "
+                f"step or wait {self._name!r} although it has not reached the finished {shown}",
+                hint="read the value inside the step, and raise an exception that contains only "
+                f"what the job needs; to run {self._name!r} anyway, redrive the job with "
+                "--accept-changes",
+            )
         return UsageError(
             f"the job's code has changed, and would start the new step or wait {self._name!r} "
             f"although it has not reached the finished {shown}, so it could repeat an effect",

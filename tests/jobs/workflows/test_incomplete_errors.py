@@ -258,3 +258,44 @@ def test_job_that_logs_a_placeholder_continues_with_a_warning(app, box, caplog, 
     (warning,) = (each for each in caplog.messages if "placeholder" in each)
     assert "step 'call'" in warning
     assert "error.part" in warning
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_placeholder_cannot_start_the_steps_of_another_branch(app, box, is_async):
+    effects = []
+
+    def fail():
+        error = ValueError("failed")
+        error.part = len
+        raise error
+
+    def branch(error):
+        return "stored" if "not stored" in f"{error.part}" else "original"
+
+    def job():
+        try:
+            step("call", fail)
+        except ValueError as error:
+            step(branch(error), effects.append, branch(error))
+        wait_for("go")
+        wait_for("end")
+        step("last", int)
+
+    async def async_job():
+        try:
+            await astep("call", fail)
+        except ValueError as error:
+            await astep(branch(error), effects.append, branch(error))
+        await await_for("go")
+        await await_for("end")
+        await astep("last", int)
+
+    handle = resume(box, app.job(async_job if is_async else job))
+    with pytest.raises(JobFailed, match=r"lacks error\.part.*'stored'.*'original'"):
+        handle.result()
+    assert effects == ["original"]
+    app.jobs.redrive([handle.id], accept_changes=True)
+    box.run_until_idle()
+    handle.signal("end")
+    handle.result()
+    assert effects == ["original", "stored"]
