@@ -25,7 +25,7 @@ class NamedProducer:
         self._backend = backend
         self._name = name
         self.queue = backend.declare(queue or find_job_queue(backend, name), {})
-        backend.admin.job_register(self.queue.name)
+        backend.producer_admin.job_register(self.queue.name)
 
     def put(self, bodies: Sequence[bytes], options: Any) -> list[Receipt]:  # noqa: ANN401
         """Commit calls. A full queue is an error, because there may be no worker."""

@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from embedq.broker.admin.base import AdminBase, serialized
 from embedq.broker.core import Core
+from embedq.broker.producer_admin.base import AdminBase, serialized
 from embedq.broker.queues.offsets import (
     commit_offset,
     register_offset_group,
 )
 from embedq.errors import InvalidOption
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.storage.read import scan
-else:
-    scan = lazy_module("embedq.storage.read.scan", globals())
+from embedq.storage.read import scan
 
 T = TypeVar("T")
 #: Maximum bytes per column in a `feed_part` response. The host holds a few responses at once.

@@ -8,18 +8,11 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from embedq.errors import InvalidOption
 from embedq.jobs.declaring.job import AnyJob, C, Job, P, R
-from embedq.support.lazy_modules import lazy_module
-
-if TYPE_CHECKING:
-    from embedq.jobs.declaring import owners
-    from embedq.jobs.running import direct_call
-else:
-    owners = lazy_module("embedq.jobs.declaring.owners", globals())
-    direct_call = lazy_module("embedq.jobs.running.direct_call", globals())
+from embedq.jobs.running import direct_call
 
 _log = logging.getLogger("embedq.jobs")
 
@@ -92,6 +85,8 @@ def number_instances(job: AnyJob, previous: AnyJob | None, in_queue: AnyJob | No
     definition = _definition(job.function)
     if definition is job.function:
         return
+    from embedq.jobs.declaring import owners  # noqa: PLC0415  # only a method has an owner
+
     if previous is not None and _definition(previous.function) is definition:
         _check_shared_options(job, previous, in_queue)
         job.instances = previous.instances
