@@ -28,7 +28,7 @@ from embedq.errors import (
     join_hint,
 )
 from embedq.ipc import same_release
-from embedq.limits import Limits, queue_defaults_of, unsupported_values
+from embedq.limits import Limits, queue_defaults_of, supported, unsupported_values
 from embedq.node.host import Host
 from embedq.node.roles import Node, open_node
 from embedq.node.runtime import Runtime, django_test_directory
@@ -95,6 +95,7 @@ class BackendHolder:
                 "see docs/reference/limits.md",
                 "; ".join(problems),
             )
+            limits = supported(limits)
         self.clock = clock
         self.limits = limits
         self._lock = LazyRLock()

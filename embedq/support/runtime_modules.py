@@ -63,6 +63,8 @@ JOB_MODULES: Final = (
     "embedq.jobs.workflows.task_scheduler",
     "embedq.jobs.workflows.unscheduled",
     "embedq.node.named_calls",
+    "embedq.storage.disk.wal_damage",
+    "embedq.serialization.item_matching",
     "embedq.storage.fileformat",
     "embedq.storage.postgres.election",
     "embedq.storage.postgres.readonly",
@@ -77,7 +79,7 @@ JOB_MODULES: Final = (
     "embedq.support.textfile",
     "embedq.workers.hooks.interrupts",
     "embedq.workers.claiming.limit_keys",
-    "embedq.workers.consumer.options",
+    "embedq.workers.consumer.spec_factory",
     "encodings.ascii",
     "encodings.idna",  # for host names
     "grp",

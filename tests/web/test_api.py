@@ -237,6 +237,15 @@ def test_empty_cancellation_of_php_and_go_equals_an_omitted_one(api, body, statu
     assert api.request("POST", f"/jobs/{job_id}/cancel", content=body).status_code == status
 
 
+@pytest.mark.parametrize(("fields", "priority"), [({}, 9), ({"priority": 0}, 0)])
+def test_job_of_another_process_has_its_declared_priority(broker, api, fields, priority):
+    broker.queue("urgent").stats()
+    broker.backend.admin.job_save_default_queues({"shop.urgent": "urgent"})
+    broker.backend.admin.job_save_priorities({"shop.urgent": 9})
+    job_id = api.enqueue("shop.urgent", **fields).json()["id"]
+    assert broker.jobs.status(job_id).priority == priority
+
+
 def test_call_skips_the_former_queue_that_a_moved_job_still_consumes(broker, api):
     job = broker.job(name="shop.moved", queue="new")(lambda: None)
     broker.job(job, name="shop.moved", queue="former")
@@ -664,10 +673,13 @@ def test_signal_with_a_key_is_received_once(broker, any_api):
     assert shipped == ["first", "second"]
 
 
-def test_signal_with_a_new_key_can_repeat_the_value(shop, api):
+def test_signal_with_a_new_key_is_refused_although_it_has_the_same_value(shop, api):
     job_id = api.enqueue("shop.approve").json()["id"]
-    responses = [api.signal(job_id, "other", 1, key).json() for key in ("a", "b" * 300)]
-    assert [each["duplicate"] for each in responses] == [False, True]
+    assert api.signal(job_id, "other", 1, "a" * 300).json()["duplicate"] is False
+    refused = api.signal(job_id, "other", 1, "b")
+    assert_problem(refused, 409)
+    assert "from another event" in refused.json()["detail"]
+    assert api.signal(job_id, "other", 1).json()["duplicate"] is True
 
 
 def test_refusal_of_a_failed_job_says_how_to_correct_its_signal(broker, api):

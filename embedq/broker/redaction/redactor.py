@@ -29,7 +29,9 @@ from embedq.storage.rows import Stored
 from embedq.support.stored_result import is_unstored, plain_json, unstored
 
 #: Replaces application data if the application's redact function is not available.
-UNAVAILABLE: Final = "[hidden: the application's redact function is not available here]"
+UNAVAILABLE: Final = (
+    "[hidden: the application's redact function is not available here; see EMBEDQ_REDACT_FUNCTION]"
+)
 #: A shorter value is hidden only where it is a whole word.
 _SUBSTRING_CHARS: Final = 6
 _ABSENT: Final = object()
@@ -82,10 +84,9 @@ class Redactor:
         for job, positions in map(parse_position, found.get("position", ())):
             self._positions.setdefault(job, []).append(positions)
         self.strict = strict or bool(self._names)
-        #: Whether the application has a redact function that this process cannot call.
-        self.lacks_function = "function" in found and isinstance(redact, Patterns | None)
+        lacks_function = "function" in found and isinstance(redact, Patterns | None)
         #: Whether all application data is hidden. Errors were redacted before they were stored.
-        self.hides_all = self.strict and self.lacks_function
+        self.hides_all = self.strict and lacks_function
 
     def __bool__(self) -> bool:
         return bool(self._filters or self._names or self.hides_all)
@@ -163,7 +164,7 @@ class Redactor:
         secrets: list[object] = []
         try:
             shown = self._hide_arguments(msgspec.json.decode(body), secrets)
-            return _encode(_without_zones(shown)) if secrets else body
+            return _encode(_without_types(shown)) if secrets else body
         except (ValueError, RecursionError):
             keys = "|".join(map(re.escape, [*self._names, *(["args"] if self._positions else [])]))
             text = body.decode(errors="surrogateescape")
@@ -180,7 +181,7 @@ class Redactor:
         try:
             original = msgspec.json.decode(body)
             shown = hide._document(self._hide_arguments(original, []))  # noqa: SLF001
-            return body if shown == original else _encode(_without_zones(shown))
+            return body if shown == original else _encode(_without_types(shown))
         except (ValueError, RecursionError):
             text = self.arguments(body).decode(errors="surrogateescape")
             return self(text).encode(errors="surrogateescape")
@@ -399,11 +400,11 @@ def _omit_credentials(data: bytes | None) -> bytes | None:
     return data
 
 
-def _without_zones(value: Any) -> object:  # noqa: ANN401
-    """Remove the field of a call that has the time zones of its arguments, which can be hidden."""
+def _without_types(value: Any) -> object:  # noqa: ANN401
+    """Remove the fields of a call that have keys and zones of arguments, which can be hidden."""
     if not _is_call(value):
         return value
-    return {key: each for key, each in value.items() if key != "zones"}
+    return {key: each for key, each in value.items() if key not in {"zones", "tuples"}}
 
 
 def _is_call(value: object) -> bool:

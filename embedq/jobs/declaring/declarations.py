@@ -11,8 +11,9 @@ from embedq.broker.backend import Backend
 from embedq.errors import EmbedqError, InvalidOption, StorageError, short_repr
 from embedq.jobs.declaring.aliases import ScriptAliases
 from embedq.jobs.declaring.declared import DeclaredJobs
-from embedq.jobs.declaring.job import AnyJob, Job, JobOptions, Producer, inherit_options
+from embedq.jobs.declaring.job import AnyJob, Job, Producer, inherit_options
 from embedq.jobs.declaring.methods import MethodJob, number_instances
+from embedq.jobs.declaring.options import JobOptions
 from embedq.jobs.failure_handlers import FailureHandlers, check_handler
 from embedq.jobs.inspection.unknown import UnknownCallCheck
 from embedq.jobs.interfaces import JobBroker
@@ -90,9 +91,10 @@ class Declarations:
                     hint="pass a different name=",
                     argument="name",
                 )
+            members = self._declared.by_queue.get(job.queue, {})
             if not job.alias_of:
-                number_instances(job, previous)
-            members = {**self._declared.by_queue.get(job.queue, {}), job.name: job}
+                number_instances(job, previous, members.get(job.name))
+            members = {**members, job.name: job}
             spec = consumer_spec(job.queue, tuple(members.values()), jobs, self._log_level)
             options = queue_options(job.queue, tuple(members.values()))
             queue = self._broker.queue(job.queue, **options)
@@ -119,10 +121,10 @@ class Declarations:
                 self._queues.store_signatures([job])
                 self._queues.store_failure_handlers()
                 if self._broker.holder.runner is not None:
-                    _store_default_queues(self._broker.backend, [job])
+                    _store_defaults(self._broker.backend, [job])
 
     def _log_level(self, job: AnyJob) -> int | None:
-        return LEVELS.get(job.job_logs or self._broker.holder.settings.job_logs)
+        return LEVELS.get(job.options.job_logs or self._broker.holder.settings.job_logs)
 
     def add_failure_handler(self, job: str, handler: Callable[..., Any]) -> AnyJob:
         """Declare a failure handler for a job name or `EVERY_JOB`. See `Job.on_failure`."""
@@ -150,7 +152,7 @@ class Declarations:
             jobs = [
                 job for each in list(self._declared.by_queue.values()) for job in each.values()
             ]
-            _store_default_queues(backend, jobs)
+            _store_defaults(backend, jobs)
 
     def _register_queues(self) -> None:
         if self._aliases.pending:
@@ -160,11 +162,13 @@ class Declarations:
         self._queues.register_declared()
 
 
-def _store_default_queues(backend: Backend, jobs: Iterable[AnyJob]) -> None:
-    """Store the queues of a worker's jobs, for calls by name while no worker is running."""
-    queues = {job.name: job.queue for job in jobs if job.is_default_queue}
+def _store_defaults(backend: Backend, jobs: Iterable[AnyJob]) -> None:
+    """Store the queues and priorities of a worker's jobs, for calls by name."""
+    defaults = [job for job in jobs if job.is_default_queue]
+    priorities = {job.name: job.options.priority or 0 for job in defaults}
     with suppress(StorageError):  # jobs also run without them
-        backend.admin.job_save_default_queues(queues)
+        backend.admin.job_save_default_queues({job.name: job.queue for job in defaults})
+        backend.admin.job_save_priorities(priorities)
 
 
 def _origin(job: AnyJob) -> tuple[object, object]:

@@ -61,7 +61,7 @@ from embedq.workers.child.worker_loop import WorkerLoop
 from embedq.workers.claiming.claims import Claimer
 from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher
 from embedq.workers.consumer.spec import ConsumerSpec
-from embedq.workers.integrations import django_urls
+from embedq.workers.integrations import django_email, django_urls
 from embedq.workers.outcomes import gives_up_on_timeout
 from embedq.workers.pools.worker_status import (
     OUTDATED,
@@ -144,6 +144,8 @@ class Worker:
         load_runtime_modules(can_host=False)  # A handler's timeout must not include this time.
         self._hooks = consumers.hooks
         load_hooks(self._hooks, config.hooks, config.main)
+        if config.test_databases:  # A Django test has started this process.
+            django_email.use_in_memory_backend()
         if config.urlconf is not None:
             django_urls.import_urlconf(config.urlconf, consumers)
         consumers.set_path(config.path, config.key_file)  # A factory may have changed it.
@@ -183,14 +185,15 @@ class Worker:
         def fetch(settlements: Settlements, limit: int) -> Fetch:
             return backend.fetch(cast("RemoteGroup", runner.group), settlements, limit)
 
-        has_limits = self._config.max_messages or self._config.max_rss
+        pool_options = self._config.pool_options
+        has_limits = pool_options.max_messages or pool_options.max_rss
         return SerialExecutor(
             runner,
             self._status,
             self._halted,
             self._loop,
             # Pipelining holds two claims, which would exceed an explicit `prefetch`.
-            fetch=fetch if spec.prefetch is None else None,
+            fetch=fetch if spec.pool_options.prefetch is None else None,
             limits=WorkerLimits(self._config, self._sender) if has_limits else None,
             on_close=self._report_stopping,
             on_replace=self._request_replacement,
@@ -316,7 +319,7 @@ class SerialExecutor:
         self._on_replace = on_replace
         self._replacement = ReplacementPolicy()
         self._wake_pool = wake_pool
-        self._poll_s = poll_interval(self.spec.timeout)
+        self._poll_s = poll_interval(self.spec.options.timeout)
         self._waiter = Waiter()
         self._claimer = Claimer(
             runner,

@@ -26,7 +26,7 @@ from embedq.support.executors import add_fallback_executor
 from embedq.telemetry.propagation import context_without
 from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.calling.runner import Runner, count_released
-from embedq.workers.calling.timed_out_calls import TimedOutCall
+from embedq.workers.calling.timed_out_calls import TimedOutCall, may_keep_keys
 from embedq.workers.calling.timeout_monitor import Notifier
 from embedq.workers.claiming.claims import Backoff
 from embedq.workers.claiming.prefetch import PrefetchBuffer, Prefetcher, split_releases
@@ -62,7 +62,9 @@ class TaskPool(LocalPool):
         self._tasks: dict[Invocation, asyncio.Task[None]] = {}
         #: The handlers without a slot. Those that need one again have a future.
         self._waiting: dict[Invocation, asyncio.Future[None] | None] = {}
-        self._buffer = PrefetchBuffer(runner, prefetcher, self.spec.concurrency, self._on_permits)
+        self._buffer = PrefetchBuffer(
+            runner, prefetcher, self.spec.pool_options.concurrency, self._on_permits
+        )
         #: The context that handler tasks copy. One task starts the next, but must not affect it.
         self._context = contextvars.Context()
         self._committing: Settlements = []
@@ -174,7 +176,7 @@ class TaskPool(LocalPool):
             )
 
     def _free_slots(self) -> int:
-        return self.spec.concurrency - len(self._tasks) + len(self._waiting)
+        return self.spec.pool_options.concurrency - len(self._tasks) + len(self._waiting)
 
     def return_slot(self, invocation: Invocation) -> bool:
         """Let others use a handler's slot, and return whether they can. Call it on the loop."""
@@ -432,8 +434,8 @@ class TaskPool(LocalPool):
         self._add_stuck(invocation)
         settlements = self.runner.abandoned(invocation, cancel_reason)
         self.runner.report_stuck(invocation, self._probe.thread.name)
-        if cancel_reason == "timeout" and settlements:
-            self._defer(invocation, task, settlements)
+        if may_keep_keys(cancel_reason, settlements):
+            self._defer(invocation, task, cancel_reason, settlements)
             self._waiting.pop(invocation, None)
             self._assign_slots()
             if not self.closed:  # Otherwise the monitor or the drain's hand-over reports it.
@@ -443,11 +445,17 @@ class TaskPool(LocalPool):
             self._complete_abandoned(invocation, settlements)
 
     def _defer(
-        self, invocation: Invocation, task: asyncio.Task[None], settlements: Settlements
+        self,
+        invocation: Invocation,
+        task: asyncio.Task[None],
+        cancel_reason: CancelReason,
+        settlements: Settlements,
     ) -> None:
         commit = partial(self._complete_abandoned, invocation)
         is_running = partial(self._is_running, invocation, task)
-        self._timed_out[invocation] = TimedOutCall(invocation, settlements, commit, is_running)
+        self._timed_out[invocation] = TimedOutCall(
+            invocation, cancel_reason, settlements, commit, is_running
+        )
 
     def _is_running(self, invocation: Invocation, task: asyncio.Task[None]) -> bool:
         """Return whether an abandoned call can still run. A `def` job outlives a closed loop."""
@@ -527,15 +535,21 @@ class TaskPool(LocalPool):
                 blocks = not invocation.cancel_reason and asyncio.current_task(self._loop) is task
                 if blocks and invocation.is_overdue(self.backend.monotonic()):
                     invocation.cancel("timeout")
-                if invocation.cancel_reason == "timeout":
-                    self._defer(invocation, task, self.runner.abandoned(invocation, "timeout"))
+                reason: CancelReason = (
+                    "timeout" if invocation.cancel_reason == "timeout" else "drain"
+                )
+                outcomes = self.runner.abandoned(invocation, reason)
+                if may_keep_keys(reason, outcomes):
+                    self._defer(invocation, task, reason, outcomes)
                 else:
-                    settlements += self.runner.abandoned(invocation, "drain")
+                    settlements += outcomes
         self.released += len(settlements)
         self.ended = True
         self._hand_over_timed_out()
         timed_out, self._timed_out = self._timed_out, {}
-        settlements += [pair for call in timed_out.values() for pair in call.pending]
+        unkept = [pair for call in timed_out.values() for pair in call.pending]
+        self.released += count_released(unkept)
+        settlements += unkept
         settlements += self._buffer.collect_after_flush() + self._committing
         if settlements:
             self.runner.record_commit(settlements, self.backend.settle(settlements))
