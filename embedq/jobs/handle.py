@@ -519,6 +519,8 @@ class JobHandle(Serializable, Generic[R]):
 
     def _is_blocked_by_caller(self, record: JobRecord) -> bool:
         """Return whether the calling job occupies the only worker that could run this one."""
+        from embedq.jobs import context as job_context  # noqa: PLC0415
+
         backend, running = self._broker.backend, job_context.current_job().waits.delivery
         is_same_database = running.id == backend.ids.encode(running.seq)
         if not is_same_database or not self._needed_jobs(record, running.queue):

@@ -111,6 +111,8 @@ def _check_shared_options(job: AnyJob, previous: AnyJob, in_queue: AnyJob | None
 
     An equal object, such as one from an application factory, replaces the earlier options.
     """
+    from embedq.jobs.declaring import owners  # noqa: PLC0415  # only a method has an owner
+
     traits = owners.traits_of(job.function)
     if all(x.function == job.function or x.traits == traits for x in previous.instances):
         return
