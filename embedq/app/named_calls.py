@@ -31,7 +31,7 @@ class NamedProducer:
         """Commit calls. A full queue is an error, because there may be no worker."""
         backend, window = self._backend, self.queue.policy.dedup_window_ms
         if "priority" not in options:
-            options = {**options, "priority": backend.admin.job_priority(self._name)}
+            options = {**options, "priority": backend.producer_admin.job_priority(self._name)}
         template = make_draft(JSON, b"", backend.now_ms(), window, options)
         return backend.put_drafts(self.queue, [replace(template, body=x) for x in bodies], 0.0)
 

@@ -43,7 +43,7 @@ class Runtime:
 
     def job_priority(self, backend: Backend, name: str) -> int:
         """Return the priority for a call by name."""
-        return backend.admin.job_priority(name)
+        return backend.producer_admin.job_priority(name)
 
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""
