@@ -122,7 +122,7 @@ class RpcHandler:
                 request.reply(200, f"OK, BIND URL (mq={mq})")
 
         broker.call(
-            broker.producer_admin.queues,
+            broker.admin.queues,
             request.on_success(on_queues),
             right="manage",
             queue=queue,
