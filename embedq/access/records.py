@@ -13,6 +13,7 @@ from embedq.storage.read.jobs import (
     STATES,
     JobProgress,
     JobRecord,
+    ScheduleRecord,
 )
 from embedq.storage.read.reader import StoredQueue
 from embedq.storage.rows import ATTEMPT_MASK, DeadRow, DeliveryRow, Stored
@@ -38,6 +39,7 @@ __all__ = [
     "Owner",
     "Position",
     "QueueCount",
+    "ScheduleRecord",
     "Stored",
     "StoredQueue",
     "is_short_id",

@@ -26,7 +26,7 @@ from embedq.node.named_calls import find_job_queue
 from embedq.support.printable import escape_controls
 
 if TYPE_CHECKING:
-    from embedq.storage.read.jobs import ScheduleRecord
+    from embedq.access.records import ScheduleRecord
 
 _TIME_HELP: Final = (
     "ISO 8601 such as 2027-01-31T08:00+01:00, or a Unix timestamp. A time without an offset is in "

@@ -79,7 +79,7 @@ def _member_values(value: object, keys: Iterable[str]) -> dict[str, object]:
     """Return the values of a mapping or a record by the `keys` of its JSON object."""
     if isinstance(value, Mapping):
         return dict(zip(keys, value.values(), strict=True))
-    fields = record_fields(type(value))
+    fields = record_fields(value.__class__)
     return {key: getattr(value, each.attribute) for each in fields for key in each.keys}
 
 
@@ -113,6 +113,6 @@ def has_sequence(value: object) -> bool:
     """Return whether a result contains a list or tuple of several items."""
     if isinstance(value, Mapping):
         return any(map(has_sequence, value.values()))
-    if fields := record_fields(type(value)):
+    if fields := record_fields(value.__class__):
         return any(has_sequence(getattr(value, each.attribute, None)) for each in fields)
     return isinstance(value, list | tuple) and (len(value) > 1 or any(map(has_sequence, value)))
