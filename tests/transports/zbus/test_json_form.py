@@ -1,4 +1,4 @@
-"""A listener warns once about JSON that is sent with the content type of a form."""
+"""JSON that is sent with the content type of a form, which is curl's default, is stored as JSON."""
 
 from __future__ import annotations
 
@@ -6,28 +6,19 @@ import json
 
 import pytest
 
+from embedq.payload import JSON
+
 FORM = "application/x-www-form-urlencoded"
-WARNING = "send the header 'Content-Type: application/json'"
 
 
-@pytest.mark.parametrize("body", [b'{"size": 3}', b' ["a=b&c"]\n'])
-def test_json_in_a_form_logs_one_warning(queue, http, listener, caplog, body):
-    for _ in range(2):
-        assert http().query(body, cmd="pub", mq="q", Content_Type=FORM).status == 200
-    assert caplog.text.count(WARNING) == 1
-    assert listener.stats.counts["json_form"] == 2
+@pytest.mark.parametrize("body", [b'{"phone": "+49 1", "rate": "%41"}', b' ["a=b&c"]\n'])
+def test_json_object_or_array_is_stored_unchanged(queue, http, body):
+    assert http().query(body, cmd="pub", mq="q", Content_Type=FORM).status == 200
+    [message] = queue.peek(1)
+    assert (message.kind, message.body) == (JSON, body)
+
+
+@pytest.mark.parametrize("body", [b"size=3", b"[a]=1", b"3"])
+def test_other_bodies_are_parsed_as_forms(queue, http, body):
+    assert http().query(body, cmd="pub", mq="q", Content_Type=FORM).status == 200
     assert json.loads(queue.peek(1)[0].body).keys() == {"attributes", "files"}
-
-
-def test_rpc_call_logs_the_warning(queue, http, caplog):
-    http().query(b"{}", path="/q/function", Content_Type=FORM)
-    assert WARNING in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("body", "content_type"),
-    [(b"size=3", FORM), (b"[a]=1", FORM), (b"3", FORM), (b"{}", "application/json")],
-)
-def test_other_bodies_log_no_warning(queue, http, caplog, body, content_type):
-    assert http().query(body, cmd="pub", mq="q", Content_Type=content_type).status == 200
-    assert WARNING not in caplog.text

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections import deque
 from http import HTTPStatus
@@ -38,7 +37,6 @@ from embedq_transports.zbus.registry import Registry
 from embedq_transports.zbus.subscriptions import SETTLE_COMMANDS
 from embedq_transports.zbus.wire import ServerWire
 
-_log = logging.getLogger("embedq.net")
 #: Outstanding responses at which processing pauses. RPC calls over HTTP can wait a long time.
 _MAX_OUTSTANDING: Final = 256
 #: WebSocket close code for a server shutdown.
@@ -218,12 +216,6 @@ class ZbusSession(Session):
         request = RequestContext(
             self, message, last=event.last, head_only=event.head_only, origin=origin
         )
-        if message.is_json_form:
-            site = self.connection.site
-            site.count("json_form")
-            if site.counts["json_form", ""] == 1:
-                text = "%s received JSON with a form's content type and parsed it as a form; %s"
-                _log.warning(text, site.url, "send the header 'Content-Type: application/json'")
         command = message.text("cmd")
         if command is None and not self.is_websocket:
             if message.method == "OPTIONS" and self._preflight(request, origin):

@@ -9,8 +9,8 @@ from urllib.parse import parse_qsl, unquote_plus
 
 import msgspec
 
-from embedq.payload import JSON, TEXT
-from embedq_transports.zbus.codec.bodies import InvalidBody, from_http, from_json, is_json
+from embedq.payload import TEXT
+from embedq_transports.zbus.codec.bodies import InvalidBody, from_http, from_json
 from embedq_transports.zbus.codec.http import (
     HttpReader,
     Request,
@@ -244,8 +244,7 @@ def parse_http_message(
             raise InvalidMessage(str(error)) from error
     # Drop a query that became headers: it may contain a signature, which must not be stored.
     url = "/" if parameters or target == b"/" else unquote_plus(target.decode("utf-8", "replace"))
-    is_json_form = kind == JSON and body.lstrip().startswith((b"{", b"[")) and is_json(body)
-    return Message(headers, fields, kind, data, url, method, is_json_form=is_json_form)
+    return Message(headers, fields, kind, data, url, method)
 
 
 def _from_absolute(target: bytes, fields: dict[str, Any]) -> bytes:

@@ -41,6 +41,9 @@ def from_http(data: bytes, content_type: str | None, limits: ZbusLimits) -> tupl
     if name.startswith(("text/", "application/json")):
         return TEXT, _text(data, parameters.get("charset"))
     if name == FORM:
+        # curl sends this type by default. An encoded form is never a JSON object or array.
+        if data.lstrip().startswith((b"{", b"[")) and is_json(data):
+            return JSON, data
         return JSON, msgspec.json.encode(_form(data, parameters.get("charset"), limits))
     if name == MULTIPART:
         return JSON, msgspec.json.encode(_multipart(data, parameters.get("boundary"), limits))

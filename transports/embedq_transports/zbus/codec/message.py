@@ -60,8 +60,6 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     method: str | None = None
     status: int | None = None
     raw: bytes | None = None
-    #: Whether the body was a JSON object or array that its content type declared to be a form.
-    is_json_form: bool = False
 
     def text(self, name: str) -> str | None:
         """Return a header as text, or None if it is absent or null. `name` is lower-case."""
