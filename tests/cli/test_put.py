@@ -229,13 +229,24 @@ def test_a_pause_after_a_full_batch_releases_the_database():
 
 
 @pytest.mark.parametrize("mode", ["--lines", "--lines --content-type json", "--csv"])
-def test_putting_an_export_warns_and_names_import(embedq, mode):
+def test_putting_an_export_is_refused_and_names_import(embedq, mode):
     embedq.ok("put", "q", "x")
     name = "out.csv" if mode == "--csv" else "out.jsonl"
     embedq.ok("export", "-o", name)
     result = embedq("put", "other", "--file", name, *mode.split())
-    assert (result.exit_code, "`embedq import FILE`" in result.stderr) == (0, True)
+    assert (result.exit_code, "`embedq import FILE`" in result.stderr) == (2, True)
+    assert [queue["name"] for queue in embedq.json("queues")["queues"]] == ["q"]
     assert "import" not in embedq("put", "other", "-", *mode.split(), stdin="1\n").stderr
+
+
+def test_lines_refuses_a_body_that_names_a_file(embedq, tmp_path):
+    rows = tmp_path / "rows.txt"
+    rows.write_text("a\nb\n")
+    result = embedq("put", "q", str(rows), "--lines")
+    assert result.exit_code != 0
+    assert "use --file" in result.stderr
+    embedq.ok("put", "q", "-", "--lines", stdin=str(rows))
+    assert embedq.bodies() == [str(rows)]
 
 
 def test_csv_prints_the_columns_that_it_found(embedq):

@@ -115,13 +115,13 @@ def put(
     put_options = parse_message_options(options)
     _check_mode(options, kind, lines=lines, csv=csv)
     if (lines or csv) and file is None and body and body != _STDIN and os.path.isfile(body):  # noqa: PTH113
-        if csv:
-            file, body = Path(body), None
-        else:
-            output.note(
-                f"warning: {body!r} is put as text; use --file to read the file",
-                as_json=common.json,
+        if lines:  # The name may also be the data, as in "$(ls *.txt)" with one match.
+            raise InvalidOption(
+                f"BODY {body!r} is the name of a file, but --lines expects the lines themselves",
+                hint='use --file to read the file, or pipe the name to "-" to put it as text',
+                argument="body",
             )
+        file, body = Path(body), None
     if options["at"] is not None and 0 < put_options["at"] < SystemClock().time():  # type: ignore[operator]
         text = f"warning: --at {options['at']} is in the past, so delivery is not delayed"
         output.note(text, as_json=common.json)
@@ -306,8 +306,8 @@ class _Importer:
         number, text = line
         is_json = _is_json_object(text)
         if is_json and is_export(_field_names(text)):
-            self._warn_about_export(name)
-        elif is_json and kind is None:
+            raise _export_error(name)
+        if is_json and kind is None:
             self._note("hint: lines are put as text; use --content-type json for JSON")
         elif kind == JSON and not is_json and text.lstrip().startswith(b"["):
             raise InvalidPayload(
@@ -317,20 +317,14 @@ class _Importer:
                 line=number,
             )
 
-    def _warn_about_export(self, name: str) -> None:
-        self._note(
-            f"warning: {name} was written by `embedq export`, and each whole record becomes a "
-            "body; use `embedq import FILE` to restore the original messages"
-        )
-
     def put_csv(self, source: Input, options: dict[str, Any]) -> None:
         """Validate all rows into a temporary file, then store them."""
         from embedq.cli.csv_input import CsvReader  # noqa: PLC0415
 
         reader = CsvReader(source, **options)
         if is_export(reader.columns):
-            self._warn_about_export(source.name)
-        elif not options["columns"]:
+            raise _export_error(source.name)
+        if not options["columns"]:
             names = ", ".join(map(short_repr, reader.columns))
             self._note(f"columns: {names}; without a header row, use --columns")
         with closing(Spool()) as spool:
@@ -393,6 +387,16 @@ class _Importer:
 
     def _note(self, text: str) -> None:
         output.note(text, as_json=self._common.json)
+
+
+def _export_error(name: str) -> InvalidPayload:
+    return InvalidPayload(
+        f"{name} has the records of `embedq export`, but put expects message bodies",
+        hint=(
+            "use `embedq import FILE` to restore the messages; to put each whole record as a "
+            "body, first remove or rename its field 'seq'"
+        ),
+    )
 
 
 def _check_json_lines(name: str, lines: Iterable[Line]) -> None:
