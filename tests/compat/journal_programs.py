@@ -382,12 +382,16 @@ class Application:
                 handle.cancel(cleanup=True)
         return {name: handle.id for name, handle in handles.items()}
 
+    def await_idle(self):
+        """Wait as `join` does, but not for the backoffs of steps."""
+        assert self.broker.backend.admin.wait_idle(None, 60, False).busy is None
+
     def await_suspension(self, handles):
-        self.broker.join(60)
+        self.await_idle()
         for name, handle in handles.items():
             while (status := handle.status()).state != "suspended":
                 assert not status.finished, (name, status)
-                self.broker.join(60)
+                self.await_idle()
 
     def finish(self, ids):
         """Send the remaining signals, and return the results by name."""

@@ -19,6 +19,7 @@ from embedq import (
     step,
     wait_for,
 )
+from embedq.broker.waiting.join import join
 from embedq.storage.inspect import Severity, check
 from embedq.storage.salvage import salvage
 from tests.compat.old_files import dump
@@ -69,7 +70,7 @@ def job_id(path, clock):
         broker.queue("order").dead.redrive(all=True)
         broker.join(TIMEOUT_S)
         handle.cancel(cleanup=True)
-        broker.join(TIMEOUT_S)
+        join(broker.backend, timeout=TIMEOUT_S, retries=False)
     return handle.id
 
 

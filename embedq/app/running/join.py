@@ -73,15 +73,14 @@ class Join:
             time.sleep(_POLL_S)
         timeout = self._remaining(timeout)
         if (outboxes := self._transactions.outboxes) is None:
-            _warn_of_step_retries(self._wait_for_queues(backend, timeout))
+            self._wait_for_queues(backend, timeout)
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
             check.begin()
-            state = self._wait_for_queues(backend, check.remaining)
+            self._wait_for_queues(backend, check.remaining)
             pending = outboxes.call(outboxes.pending_queues, check.deadline)
             if (pause := check.end(pending or set())) is None:
-                _warn_of_step_retries(state)
                 return
             time.sleep(pause)
 
@@ -109,15 +108,14 @@ class Join:
             await asyncio.sleep(_POLL_S)
         timeout = self._remaining(timeout)
         if (outboxes := self._transactions.outboxes) is None:
-            _warn_of_step_retries(await self._await_queues(backend, timeout))
+            await self._await_queues(backend, timeout)
             return
         check = _OutboxCheck(self._holder, self._targets, timeout)
         while True:
             await to_thread_or_here(check.begin)
-            state = await self._await_queues(backend, check.remaining)
+            await self._await_queues(backend, check.remaining)
             pending = await outboxes.acall(outboxes.pending_queues, check.deadline)
             if (pause := await to_thread_or_here(check.end, pending or set())) is None:
-                _warn_of_step_retries(state)
                 return
             await asyncio.sleep(pause)
 
@@ -235,15 +233,6 @@ def _exit_waits(backend: Backend) -> Any:  # noqa: ANN401
     """Return the module `exit_waits` if the exit affects a database. Every start imports it."""
     module = imported_module("embedq.broker.waiting.exit_waits")
     return module if module is not None and module.applies_to(backend.path) else None
-
-
-def _warn_of_step_retries(state: IdleState) -> None:
-    if state.step_retries:
-        _log.warning(
-            "work is left: join() and a burst do not wait for the retry of a step (unfinished "
-            "jobs: %d); run a worker to finish these jobs, or wait with handle.result()",
-            state.step_retries,
-        )
 
 
 class _OutboxCheck:

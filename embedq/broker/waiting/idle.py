@@ -39,13 +39,11 @@ class IdleState(msgspec.Struct, frozen=True):
         busy: A group that still has work, or None if all are idle.
         next_due_ms: If all are idle, the earliest time at which a message may become deliverable.
         waiting_runs: If all are idle, the seq and the busy task of each job in a long wait.
-        step_retries: If all are idle, the number of jobs that are suspended in a step's backoff.
     """
 
     busy: Backlog | None = None
     next_due_ms: int | None = None
     waiting_runs: dict[int, str] = {}
-    step_retries: int = 0
 
 
 class _Undecided(NamedTuple):
@@ -167,16 +165,22 @@ class IdleWait:
         if undecided:
             return [(group, source) for group, source in undecided if source is not None]
         groups = [group for _, group in self._resolve() if group is not None]
+        if self._retries and (state := self._watch_step_retries(groups)) is not None:
+            return state
         tasks = {k.seq: v.task for g in groups for k, v in g.waiting_runs.items() if k.is_held}
-        return IdleState(None, min(due_times, default=None), tasks, self._step_retries(groups))
+        return IdleState(None, min(due_times, default=None), tasks)
 
-    def _step_retries(self, groups: list[GroupState]) -> int:
-        if not self._retries:
-            return 0
-        ids = [group.id for group in groups if group.count_suspended()]
+    def _watch_step_retries(self, groups: list[GroupState]) -> IdleState | None:
+        """Watch a group with a job that is suspended in a step's backoff, if there is one."""
+        ids = [group.id for group in groups if not group.queue.paused and group.count_suspended()]
         if not ids:
-            return 0
-        return self._engine.store.query(lambda db: workflows.count_in_backoff(db, ids))
+            return None
+        counts = self._engine.store.query(lambda db: workflows.count_in_backoff(db, ids))
+        for group in groups:
+            if count := counts.get(group.id):
+                group.is_watched = True
+                return self._watch(group.queue, Backlog(group.queue.name, group.name, count, 0))
+        return None
 
     def _watch(self, queue: QueueState, backlog: Backlog) -> IdleState:
         self._watched = queue

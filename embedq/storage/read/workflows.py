@@ -324,15 +324,16 @@ def first_suspended(db: Connection, group: int) -> int | None:
     return seq
 
 
-def count_in_backoff(db: Connection, groups: list[int]) -> int:
-    """Count the groups' jobs that are suspended for a step's retry, among the next deadlines."""
+def count_in_backoff(db: Connection, groups: list[int]) -> dict[int, int]:
+    """Count each group's jobs that are suspended for a step's retry, among the next deadlines."""
     query = (
-        "SELECT count(DISTINCT w.seq) FROM (SELECT seq,kind,abandoned FROM job_wait "
+        "SELECT d.grp,count(DISTINCT w.seq) FROM (SELECT seq,kind,abandoned FROM job_wait "
         "WHERE state='open' AND deadline IS NOT NULL ORDER BY deadline LIMIT ?) w "
         f"{lookup('delivery d', 'd.seq=w.seq')} "
-        f"WHERE w.kind='backoff' AND w.abandoned=0 AND +d.due=? AND {among('+d.grp')}"
+        f"WHERE w.kind='backoff' AND w.abandoned=0 AND +d.due=? AND {among('+d.grp')} "
+        "GROUP BY d.grp"
     )
-    return int(db.execute(query, (_EXAMINED_DEADLINES, SUSPENDED, str(groups))).fetchone()[0])
+    return dict(db.execute(query, (_EXAMINED_DEADLINES, SUSPENDED, str(groups))).fetchall())
 
 
 def count_suspended(db: Connection, group: int) -> int:

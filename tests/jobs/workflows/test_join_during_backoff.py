@@ -1,48 +1,39 @@
-"""`join` and a burst report the jobs that are suspended in the backoff of a step."""
-
-import asyncio
-import sqlite3
+"""`join` and a burst wait for the retry of a step, as they do for the retry of a job."""
 
 import pytest
 
-from embedq import Broker, sleep, step
+from embedq import Broker, RetryPolicy, sleep, step
 from tests.jobs.backoffs import DAILY
 from tests.jobs.workflows.conftest import Service
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 
-def upload():
-    step.using(retry=DAILY)("send", Service(failures=1))
+def declare_upload(broker, policy):
+    service = Service(failures=1)
+    return broker.job(lambda: step.using(retry=policy)("send", service), name="upload")
 
 
-def reported(caplog):
-    records = [each for each in caplog.records if "work is left" in each.getMessage()]
-    assert all(each.levelname == "WARNING" for each in records)
-    caplog.clear()
-    return [each.args[0] for each in records]
-
-
-@pytest.mark.parametrize("has_outbox", [False, True])
-def test_join_counts_the_backoffs_in_its_queues(location, tmp_path, caplog, has_outbox):
+@pytest.mark.parametrize("action", ["run_now", "cancel", "pause"])
+def test_join_waits_for_the_backoffs_in_its_queues(location, action):
     broker = Broker(location, durability="normal")
-    if has_outbox:
-        broker.outbox(lambda: sqlite3.connect(tmp_path / "shop.db")).create_table()
-    job = broker.job(upload, name="upload")
+    upload = declare_upload(broker, DAILY)
     sleeper = broker.job(lambda: sleep("pause", "1h"), name="sleeper")
     with broker:
-        handles = [job.enqueue(), job.enqueue(), sleeper.enqueue()]
-        broker.join(TIMEOUT_S)
-        assert reported(caplog) == [2]
+        handle = upload.enqueue()
+        sleeper.enqueue()
+        wait_until(lambda: handle.status().state == "suspended")
         broker.queue("sleeper").join(TIMEOUT_S)
-        assert reported(caplog) == []
-        handles[0].cancel()
-        asyncio.run(broker.ajoin(TIMEOUT_S))
-        assert reported(caplog) == [1]
+        with pytest.raises(TimeoutError, match="queue 'upload' still has 1 waiting"):
+            broker.join(0)
+        getattr(broker.queue("upload") if action == "pause" else handle, action)()
+        broker.join(TIMEOUT_S)
+        assert handle.status().finished == (action != "pause")
 
 
-def test_burst_in_a_client_reports_a_backoff(path, caplog):
-    with Broker(path, durability="normal"):
+def test_burst_in_a_client_finishes_the_retry_of_a_step(path):
+    with Broker(path, durability="normal") as host:
         client = Broker(path)
-        client.job(upload).enqueue()
+        job_id = declare_upload(client, RetryPolicy(2, base="100ms", jitter="none")).enqueue().id
         client.run(burst=True)
-    assert reported(caplog) == [1]
+        assert host.get_job(job_id).status().state == "succeeded"
