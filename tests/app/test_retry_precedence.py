@@ -4,6 +4,7 @@ import logging
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +17,7 @@ from embedq.storage import statements as sql
 from embedq.storage.ops.groups import SaveAttemptLimits
 from embedq.storage.salvage import salvage
 from embedq.testing import Sandbox
+from embedq.workers.child.queue_retry import describe_queue_retry, use_queue_retry
 from tests.interop.sspq_client import Sspq
 from tests.jobs.deploy import LOCATION, VARIABLE, declare_in_worker, deploy
 from tests.polling import wait_until
@@ -143,6 +145,26 @@ def test_policy_that_workers_cannot_import_does_not_prevent_their_start(tmp_path
     broker.queue("q", retry=RetryPolicy(2, give_up_on=LocalError))
     with broker:
         assert attempts(broker, put) == 2
+
+
+def define_error():
+    class DeclinedError(Exception):
+        pass
+
+    return DeclinedError
+
+
+@pytest.mark.parametrize("option", ["give_up_on", "retry_on"])
+def test_worker_keeps_a_policy_with_a_class_that_it_cannot_import(option):
+    policy = RetryPolicy(3, base="1h", **{option: (ValueError, define_error())})
+    described = describe_queue_retry(SimpleNamespace(queue_retry=lambda: policy))
+    spec = SimpleNamespace(queue="q", retry=None, queue_retry=lambda: None)
+    use_queue_retry(spec, described)
+    used = spec.queue_retry()
+    assert (used.max_attempts, used.base) == (3, 3600)
+    is_final = option == "give_up_on"
+    errors = ValueError(), define_error()(), KeyError()
+    assert list(map(used.gives_up, errors)) == [is_final, is_final, not is_final]
 
 
 def test_delivery_has_the_policy_of_another_queue_object(broker):
