@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
@@ -95,3 +97,10 @@ def django_test_directory() -> str | None:
     from embedq.node import django_tests  # noqa: PLC0415  # lazy import
 
     return django_tests.activate()
+
+
+def is_django_reloader_parent() -> bool:
+    """Return whether this is the parent process of `runserver`, which never reloads its code."""
+    reloads = sys.argv[1:2] == ["runserver"] and "--noreload" not in sys.argv
+    is_child = os.environ.get("RUN_MAIN") == "true"  # Django's DJANGO_AUTORELOAD_ENV
+    return reloads and not is_child and imported_module("django") is not None

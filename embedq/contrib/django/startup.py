@@ -2,7 +2,6 @@
 
 import logging
 import os
-import sys
 from typing import Final
 
 import django
@@ -14,7 +13,7 @@ from embedq.contrib.django.conf import get_broker
 from embedq.contrib.django.connections import ConnectionCleanup
 from embedq.contrib.django.isolation import watch_test_environment
 from embedq.node.django_test_run import management_command
-from embedq.node.runtime import django_test_directory
+from embedq.node.runtime import django_test_directory, is_django_reloader_parent
 from embedq.node.settings import TEST_DIRECTORY
 from embedq.support.imports import imported_module, is_importing
 from embedq.workers.child.worker_context import is_worker
@@ -56,7 +55,7 @@ def start(broker: Broker | None = None) -> None:
         broker: The broker to start. The default is the project's broker.
     """
     broker = get_broker() if broker is None else broker
-    if broker.running or is_worker() or _is_reloader_parent():
+    if broker.running or is_worker() or is_django_reloader_parent():
         return
     configure_brokers(install_hooks)
     if django_test_directory() is not None:  # The project may lack embedq's application.
@@ -79,14 +78,9 @@ def _is_reloader_child() -> bool:
     return os.environ.get(DJANGO_AUTORELOAD_ENV) == "true"
 
 
-def _is_reloader_parent() -> bool:
-    reloads = sys.argv[1:2] == ["runserver"] and "--noreload" not in sys.argv
-    return reloads and not _is_reloader_child()
-
-
 def _warn_in_reloader() -> None:
-    if _is_reloader_parent() and not is_worker():
+    if is_django_reloader_parent() and not is_worker():
         _log.warning(
             "consumers were started in the parent process of runserver, which never reloads its "
-            "code; call embedq.contrib.django.start(broker) instead of broker.start()"
+            "code; start them with broker.start(), which skips that process"
         )
