@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +14,7 @@ from embedq.errors import InvalidOption, MessagesGone, NotRetained, QueueNotFoun
 from embedq.message import ErrorInfo
 from embedq.spark.pipelines import replaying
 from embedq.support.fingerprints import fingerprint
+from tests.polling import wait_until
 
 FRAME = 'File "/srv/app.py", line 7, in ship\n'
 BODIES = [b"acked", b"\xff\x00\xfe", b"failed once", b"", "dead ü".encode(), b"waits"]
@@ -99,11 +102,32 @@ def test_filters(spark, broker):
     assert replayed(until=timedelta(hours=1)) == []
 
 
-def test_repeated_replay_of_failures_warns_about_a_relative_end(spark, broker, caplog):
-    given = broker.queue("orders").spark_options()
-    for is_repeated in (False, True):
-        replaying.replay(spark, given, target(broker), dead=True, until=timedelta(milliseconds=1))
-        assert ("too recent for until=" in caplog.text) == is_repeated
+def test_repeated_replay_copies_failures_that_were_too_recent(spark, broker, monkeypatch):
+    queue = broker.queue("failing", bytes)
+    for body in (b"1", b"2", b"3"):
+        queue.put(body)
+        stored_at = time.time()
+        wait_until(lambda at=stored_at: time.time() > at + 0.002)  # distinct put times
+    second = queue.peek()[1].put_at_ms / 1000
+    for delivery in reversed(queue.get_many(3, 0)):
+        delivery.reject()
+
+    def replay(hours, **options):
+        clock = SimpleNamespace(time=lambda: second + hours * 3600)
+        options |= {"dead": True, "until": timedelta(hours=1), "clock": clock}
+        return replaying.replay(spark, queue, target(broker), **options).put
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(replaying, "BATCH_ROWS", 1)
+    assert replay(1) == 1
+    with pytest.raises(KeyboardInterrupt):
+        replay(2, progress=interrupt)
+    queue.put(b"4")
+    queue.get(0).reject()
+    assert (replay(2), replay(3)) == (2, 0)
+    assert [copy.body for copy in copies(broker)] == [b"1", b"2", b"3", b"4"]
 
 
 def test_interrupted_replay_resumes(spark, broker, monkeypatch):

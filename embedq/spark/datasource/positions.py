@@ -124,6 +124,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
         attempt: By kind, each known id of the query's run, with the batch number. Releases up to
             0.10.0 did not write it.
         spark_batch: Spark's number for the batch, which can differ from the option `batchId`.
+        until: For a replay, the put time in ms before which the matches up to `end` are copied.
     """
 
     digest: int | None = None
@@ -133,6 +134,7 @@ class Origin(msgspec.Struct, frozen=True, omit_defaults=True):
     time: int | None = None
     attempt: dict[str, str] | None = None
     spark_batch: str | None = None
+    until: int | None = None
 
     def has_attempt_of(self, other: Origin) -> bool:
         """Return whether both writes are known to belong to one attempt of a batch."""

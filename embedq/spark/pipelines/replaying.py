@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
@@ -61,6 +60,8 @@ BATCH_BYTES: Final = 64 << 20
 _ROW_BYTES: Final = 200
 #: Positions per bucket when batch boundaries are computed.
 _BUCKET_SIZE: Final = 1_000
+#: The recorded `until` of a replay without one: the start of the year 9999, in ms.
+_NO_END: Final = 253_370_764_800_000
 
 Progress = Callable[[int, int], None]
 
@@ -241,8 +242,8 @@ def _select_queues(filters: ReplayFilter, names: Collection[str], source: str) -
 def select(reader: ReplaySource, filters: ReplayFilter, period: Period) -> DataFrame:
     """Return the matching messages with their `position`, its `time`, and `put_at`.
 
-    Messages that match the same filter later always have higher positions. `body` is NULL if the
-    history refers to a message that is no longer stored.
+    Messages that match the same filter and period later always have higher positions. `body` is
+    NULL if the history refers to a message that is no longer stored.
     """
     from pyspark.sql import functions as f  # noqa: PLC0415
 
@@ -315,6 +316,10 @@ class _Batch(NamedTuple):
     messages: int
 
 
+#: A batch, with the rows from which it is taken and the progress that it records.
+_Write = tuple["DataFrame", _Batch, Origin]
+
+
 @expose_embedq_errors()
 def replay(
     spark: SparkSession,
@@ -380,7 +385,7 @@ def replay(
     target = _Target(resolve_options(to, {}, "to"), name or "")
     reader = ReplaySource(spark, resolve_source(source, overrides))
     target.name = name or filters.name(reader.place)
-    offset, last_time = target.read_progress()
+    offset, last_time, last_until = target.read_progress()
     source_queues = reader.queues(filters)
     if target.queue in source_queues and not same_queue:
         raise InvalidOption(
@@ -389,12 +394,6 @@ def replay(
             argument="same_queue",
         )
 
-    if offset.seq >= 0 and isinstance(until, timedelta) and filters.feed != "messages":
-        _log.warning(
-            "replay %r skips a message that failed before the last copied one but was then too "
-            "recent for until=; to copy all matches, pass since= and until= as datetimes",
-            target.name,
-        )
     last_position, snapshot = reader.resume(filters.feed, offset), reader.snapshot
 
     def load() -> tuple[DataFrame, int, int, int | None]:
@@ -423,19 +422,25 @@ def replay(
                     "an archive"
                 ),
             )
-        pending = selected.where((selected.position > last_position) & selected.body.isNotNull())
-        batches = list(_plan_batches(pending))
-        total = sum(batch.messages for batch in batches)
-        put = 0
-        for batch in batches:
+        stored = selected.where(selected.body.isNotNull())
+        # The progress covers the matches up to a position that were put before a time. The first
+        # writes advance the time, and the others the position.
+        writes: list[_Write] = []
+        until_ms = _NO_END if period.until is None else period.until
+        if last_until is not None and last_until < until_ms and filters.feed != "messages":
+            passed = _passed_over(stored, last_position, last_until)
+            for batch in _plan_batches(passed):
+                origin = Origin(end=offset.to_json(), time=last_time, until=batch.through + 1)
+                writes.append((passed, batch, origin))
+        pending = stored.where(stored.position > last_position)
+        for batch in _plan_batches(pending):
             end = Offset(batch.through) if snapshot is None else snapshot.offset(batch.through)
-            target.write(pending, batch, Origin(end=end.to_json(), time=time))
-            put += batch.messages
-            if progress is not None:
-                progress(put, total)
+            origin = Origin(end=end.to_json(), time=time, until=max(until_ms, last_until or 0))
+            writes.append((pending, batch, origin))
+        put = target.write_all(writes, progress)
     finally:
         selected.unpersist()
-    return Replayed(found, put, len(batches), gone, target.name)
+    return Replayed(found, put, len(writes), gone, target.name)
 
 
 class _Target:
@@ -457,8 +462,8 @@ class _Target:
     def _sink(self) -> str:
         return f"replay:{self.name}"
 
-    def read_progress(self) -> tuple[Offset, int | None]:
-        """Return the replayed offset, or -1, and its time. Raises QueueNotFound or NoHost."""
+    def read_progress(self) -> tuple[Offset, int | None, int | None]:
+        """Return the offset (or -1), its time and its `until`. Raises QueueNotFound or NoHost."""
         settings = self._options
         place = settings.get("endpoint") or settings["path"]
         with connect(place, settings.get("keys") or None, "replay") as admin:
@@ -466,7 +471,19 @@ class _Target:
             newest = admin.newest_batch(self.queue, self._sink)
             origin = Origin.published(admin, self.queue, self._sink, newest)
         self._newest = -1 if newest is None else newest
-        return Offset.parse(origin.end) if origin.end else Offset(self._newest), origin.time
+        offset = Offset.parse(origin.end) if origin.end else Offset(self._newest)
+        return offset, origin.time, origin.until
+
+    def write_all(self, writes: Sequence[_Write], progress: Progress | None) -> int:
+        """Publish the batches in order, and return the number of their messages."""
+        total = sum(batch.messages for _, batch, _ in writes)
+        put = 0
+        for rows, batch, origin in writes:
+            self.write(rows, batch, origin)
+            put += batch.messages
+            if progress is not None:
+                progress(put, total)
+        return put
 
     def write(self, rows: DataFrame, batch: _Batch, origin: Origin) -> None:
         """Publish one batch in position order, unless it is already published."""
@@ -497,6 +514,16 @@ def _copies(selected: DataFrame, *, include_copies: bool) -> DataFrame:
     size = f.coalesce(f.octet_length("body"), f.lit(0)) + f.octet_length(f.to_json("headers"))
     return selected.withColumn("headers", f.map_concat(others, origin)).withColumn(
         "size", size + _ROW_BYTES
+    )
+
+
+def _passed_over(rows: DataFrame, position: int, until: int) -> DataFrame:
+    """Return the rows up to `position` that `until` has excluded, positioned by put time in ms."""
+    from pyspark.sql import functions as f  # noqa: PLC0415
+
+    put_ms = f.unix_millis("put_at")
+    return rows.where((rows.position <= position) & (put_ms >= until)).withColumn(
+        "position", put_ms
     )
 
 
