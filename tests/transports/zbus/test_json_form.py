@@ -1,4 +1,4 @@
-"""JSON that is sent with the content type of a form, which is curl's default, is stored as JSON."""
+"""JSON that has the content type of a form, which is the default of curl, is stored as JSON."""
 
 from __future__ import annotations
 
