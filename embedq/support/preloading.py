@@ -5,9 +5,12 @@ descriptors, or on installed files that an upgrade may have replaced, at some la
 """
 
 import logging  # noqa: F401  # See the fork hooks below.
+import sys
 import threading
+import time
 from contextlib import suppress
 from importlib import import_module
+from types import FrameType
 from typing import Final
 
 from embedq.platform.processes import register_at_fork
@@ -21,6 +24,7 @@ from embedq.support.wakeup import Wakeup
 _lock = new_rlock()
 #: The wait is bounded, because a signal handler of the holder may wait for the calling thread.
 _LOCK_TIMEOUT_S: Final = 30.0
+_POLL_S: Final = 0.005
 #: How long a `DelayedLoader` waits, which is longer than a short script or command runs.
 LOAD_DELAY_S: Final = 1.0
 _has_runtime_modules = False
@@ -36,8 +40,33 @@ def _release() -> None:
         _lock.release()
 
 
+def _runs_import_statement(frame: FrameType) -> bool:
+    """Return whether the stack that ends with `frame` is in an import statement of embedq."""
+    while (caller := frame.f_back) is not None:
+        is_import = frame.f_code.co_filename == "<frozen importlib._bootstrap>"
+        if is_import and str(caller.f_globals.get("__name__")).startswith("embedq."):
+            return True
+        frame = caller
+    return False
+
+
+def _is_other_thread_importing() -> bool:
+    frames = sys._current_frames()  # noqa: SLF001
+    frames.pop(threading.get_ident(), None)
+    return any(map(_runs_import_statement, frames.values()))
+
+
+def _wait_for_imports() -> None:
+    """Wait for `load_runtime_modules`, and for the first use of a feature in another thread."""
+    _acquire()
+    for _ in range(round(_LOCK_TIMEOUT_S / _POLL_S)):
+        if not _is_other_thread_importing():
+            return
+        time.sleep(_POLL_S)
+
+
 # Later hooks run first, so this one precedes that of `logging`, whose lock an import needs.
-register_at_fork(before=_acquire, after_in_parent=_release, after_in_child=_release)
+register_at_fork(before=_wait_for_imports, after_in_parent=_release, after_in_child=_release)
 
 
 def _import(name: str) -> None:

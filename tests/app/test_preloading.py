@@ -4,7 +4,7 @@ import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 
 import pytest
 
@@ -109,3 +109,22 @@ def test_stopped_loader_imports_nothing(monkeypatch):
     loader.start()
     loader.stop()
     assert loaded() == []
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="only on POSIX")
+def test_fork_waits_for_an_import_in_a_function_of_embedq(app, monkeypatch):
+    importing, waiting = threading.Event(), threading.Event()
+    app.hook = lambda: (importing.set(), waiting.wait(TIMEOUT_S))
+    clock = SimpleNamespace(sleep=lambda _: (waiting.set(), wait_until(loaded)))
+    monkeypatch.setattr(preloading, "time", clock)
+
+    def first_use():
+        import for_jobs  # noqa: F401
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(FunctionType(first_use.__code__, {"__name__": "embedq.feature"}))
+        assert importing.wait(TIMEOUT_S)
+        if (pid := os.fork()) == 0:
+            os._exit(len(loaded()))
+        waiting.set()
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 1
