@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
+from embedq.broker.dispositions import Released
 from embedq.errors import EmbedqError
 from embedq.support.fork import is_multiprocessing_child
 from embedq.support.locks import new_rlock
@@ -90,6 +91,9 @@ class KeptLeases:
             Finalize(None, self._on_child_end, exitpriority=-2)
         for lease, _ in outcomes:  # Their pool's check fails once its event loop has ended.
             self._backend.auto_renew(lease, lambda: True)
+        if self._backend.local_engine is None:  # A kill must not turn a release into a crash.
+            releases = [pair for pair in outcomes if isinstance(pair[1], Released)]
+            cast("RemoteEngine", self._backend).ended(releases)
         call = _KeptCall(outcomes, is_running, partial(self._commit, outcomes))
         self._calls.append(call)
         waiter = threading.Thread(

@@ -404,6 +404,30 @@ def test_call_that_a_drain_abandons_keeps_its_ordering_key(app, location, monkey
     assert [each for each in successor.log if each.endswith("1")] == ["free 1", "hang 1", "next 1"]
 
 
+ABANDONING_CLIENT = """
+import os, sys, threading
+from embedq import Broker
+from embedq.workers import shutdown
+
+shutdown.CANCEL_GRACE_S = 0.02
+broker, has_started = Broker(sys.argv[1]), threading.Event()
+broker.queue("q").consumer(lambda _: (has_started.set(), threading.Event().wait()))
+broker.start()
+has_started.wait()
+broker.stop(0)
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+def test_abrupt_exit_after_a_drain_uses_no_attempt_of_the_abandoned_call(path):
+    with Broker(path, durability="normal") as broker:
+        queue = broker.queue("q", max_attempts=1)
+        queue.put("a", ordering_key="k")
+        run([sys.executable, "-c", ABANDONING_CLIENT, path], check=True)
+        assert queue.get(TIMEOUT_S).attempt == 1
+
+
 def test_coroutine_that_blocks_past_its_timeout_keeps_its_keys_after_stop(path, monkeypatch):
     monkeypatch.setattr(shutdown, "SETTLE_TIMEOUT_S", 0.05)
     app = Application(Broker(path, durability="normal"))
