@@ -10,7 +10,14 @@ import msgspec
 _Fields = dict[str | int, bytes]
 
 _split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw]).decode
-_encode: Final = msgspec.json.Encoder(enc_hook=lambda obj: getattr(obj, "__dict__", None)).encode
+
+
+def _attributes(value: object) -> object:
+    """Return the fields of a model, or the text that is the JSON of a value such as a URL."""
+    return vars(value) if hasattr(value, "model_fields_set") else str(value)
+
+
+_encode: Final = msgspec.json.Encoder(enc_hook=_attributes).encode
 
 
 def in_stored_order(
@@ -27,17 +34,20 @@ def in_stored_order(
     except (TypeError, ValueError, RecursionError):  # a validator can return any object
         return items
     sent = [_fields(data, names) for data in stored]
-    unchanged = [
-        name
-        for name in {name for fields in received for name in fields}
-        if _count(received, name) <= _count(sent, name)
-    ]
+    received_values = Counter(field for fields in received for field in fields.items())
+    sent_values = Counter(field for fields in sent for field in fields.items())
+    changed = {name for name, _ in received_values - sent_values}
+    unchanged = {name for name, _ in received_values} - changed
+
+    def identity(fields: _Fields) -> frozenset[tuple[str | int, bytes]]:
+        return frozenset(field for field in fields.items() if field[0] in unchanged)
+
     positions = defaultdict(list)
     for position, fields in enumerate(sent):
-        positions[tuple(map(fields.get, unchanged))].append(position)
+        positions[identity(fields)].append(position)
     groups = defaultdict(list)
     for item, fields in zip(items, received, strict=True):
-        groups[tuple(map(fields.get, unchanged))].append(item)
+        groups[identity(fields)].append(item)
     if any(len(group) > len(positions[key]) for key, group in groups.items()):
         return items
     found: dict[int, object] = {}
@@ -54,7 +64,3 @@ def _fields(data: bytes, names: Mapping[str, str]) -> _Fields:
     if type(level) is list:
         return dict(enumerate(map(bytes, level)))
     return {names.get(key, key): bytes(value) for key, value in level.items()}
-
-
-def _count(items: list[_Fields], name: str | int) -> Counter[bytes | None]:
-    return Counter(fields.get(name) for fields in items)

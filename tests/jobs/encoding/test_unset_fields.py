@@ -17,6 +17,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    HttpUrl,
     RootModel,
     SerializeAsAny,
     create_model,
@@ -238,6 +239,20 @@ def test_validator_can_reorder_filter_and_change_the_items_of_a_list(edit):
     root = decode(*encode(lines()), RootModel[field])
     for received in (order.lines, root.root):
         assert list(map(patch, received)) == list(map(patch, edit(lines())))
+
+
+def test_url_identifies_the_items_that_a_validator_renumbers():
+    photo = create_model("Photo", url=(HttpUrl, ...), number=(int, 0), caption=(str, ""))
+
+    def renumber(photos):
+        for number, each in enumerate(photos):
+            each.number = number
+        return photos
+
+    sent = [photo(url="http://b.test/", number=1), photo(url="http://a.test/", caption="")]
+    album = RootModel[Annotated[list[photo], AfterValidator(renumber)]]
+    received = decode(*encode(sent), album).root
+    assert ["caption" in each.model_fields_set for each in received] == [False, True]
 
 
 def test_post_init_can_sort_a_list_and_a_dict():
