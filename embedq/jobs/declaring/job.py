@@ -208,7 +208,8 @@ class Job(Generic[P, C, R]):
             InvalidPayload: An argument does not match its annotation or cannot be encoded.
         """
         body, options = self.encode(args, kwargs), self.put_options(args, kwargs)
-        return JobCall(self, body, options, self.producer.capture_context())
+        context = self.producer.capture_context()
+        return JobCall(self, body, options, context, _set_arguments(args, kwargs))
 
     def using(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a copy of the job that enqueues with the given options.
@@ -441,6 +442,8 @@ class JobCall(msgspec.Struct, Generic[R_co], frozen=True, eq=False):
     body: bytes
     options: Mapping[str, Any]
     context: Captured = ()
+    #: The positions and keywords of the arguments that were sets, even if they arrive as lists.
+    _set_arguments: tuple[int | str, ...] = ()
 
     def enqueue(self) -> JobHandle[R_co]:
         """Store the call and return its `JobHandle` once the call is durable."""
@@ -454,6 +457,16 @@ class JobCall(msgspec.Struct, Generic[R_co], frozen=True, eq=False):
 
     def __repr__(self) -> str:
         return f"<JobCall of {self.job.name!r} on queue {self.job.queue!r}>"
+
+
+def _set_arguments(
+    args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> tuple[int | str, ...]:
+    for value in (*args, *kwargs.values()) if kwargs else args:
+        if type(value) is set or type(value) is frozenset:
+            arguments: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
+            return tuple(key for key, each in arguments if type(each) in {set, frozenset})
+    return ()
 
 
 def put_options(call: JobCall[Any]) -> Mapping[str, Any]:

@@ -26,7 +26,7 @@ from embedq.jobs.handle import JobHandle
 from embedq.jobs.running.attempt import call_store
 from embedq.jobs.running.failures import job_error, redrive_command
 from embedq.jobs.workflows.call_digest import stored_item_orders
-from embedq.jobs.workflows.item_order import has_sequence, is_reordered, item_orders
+from embedq.jobs.workflows.item_order import has_reordered_result
 from embedq.jobs.workflows.mismatches import function_name, reordered_list
 from embedq.jobs.workflows.waits import Waits
 from embedq.message import Draft
@@ -172,20 +172,23 @@ def child_results(
         waits.refuse(error)
     if mismatches and not return_exceptions:  # last, because a parent can compensate a failure
         raise waits.permanent(mismatches[0])
-    _check_item_order(waits, wait, calls, values)
+    _check_item_order(waits, wait, calls, enumerate(values, positions.start))
     return values
 
 
 def _check_item_order(
-    waits: Waits, wait: WaitRecord, calls: list[JobCall[Any]], results: list[Any]
+    waits: Waits,
+    wait: WaitRecord,
+    calls: list[JobCall[Any]],
+    results: Iterable[tuple[int, object]],
 ) -> None:
     """Fail the job if the items of `results` can belong to another order of an argument."""
     stored = stored_item_orders(wait.digest)
-    if stored and any(map(has_sequence, results)):
-        jobs = {call.job.name: call.job for call in calls}
-        current = item_orders((call.body for call in calls), jobs)
-        if is_reordered(stored, current) and not waits.journal.accepts(f"order of {wait.name}"):
-            waits.refuse(reordered_list(wait))
+    # `accepts` comes first, because it records the operator's decision for later runs.
+    if not stored or waits.journal.accepts(f"order of {wait.name}"):
+        return
+    if has_reordered_result(stored, calls, results):
+        waits.refuse(reordered_list(wait))
 
 
 def _child_value(

@@ -404,6 +404,53 @@ def test_list_of_results_is_not_returned_for_a_list_in_another_order(app, box, s
     assert handle.result() == [{"sizes": [1, 2]}]
 
 
+@pytest.mark.parametrize(
+    ("annotation", "result", "state"),
+    [
+        (tuple[int, int], (2, 0), "succeeded"),
+        (list[int], [1, 2, 3], "succeeded"),
+        (None, None, "succeeded"),
+        (tuple[int, ...], (1, 2), "failed"),
+    ],
+)
+def test_order_counts_only_if_the_own_result_can_match_it(app, box, annotation, result, state):
+    def child(names: list[str]):
+        return result
+
+    child.__annotations__["return"] = annotation
+    call, sibling = app.job(child).call, app.job(lambda: [1, 2], name="sibling").call()
+    handle = gather_in_two_runs(app, [call(["a", "b"]), sibling], [call(["b", "a"]), sibling])
+    box.run_until_idle()
+    assert handle.status().state == state
+
+
+def test_order_of_a_set_is_ignored_although_the_parameter_is_a_list(app, box):
+    @app.job
+    def child(ids: list[int]):
+        return sorted(ids)
+
+    first, second = child.call({0, 8}), child.call({8, 0})
+    assert first.body != second.body
+    assert gather_in_two_runs(app, [first], [second]).result() == [[0, 8]]
+
+
+def test_accepted_order_applies_to_runs_after_one_with_the_stored_order(app, box):
+    orders = iter([[1, 2], [2, 1], [1, 2], [2, 1]])
+    child = app.job(lambda ids: sorted(ids), name="child")  # noqa: PLW0108
+
+    @app.job
+    def parent():
+        gather("all", [child.call(next(orders))])
+        sleep("pause", "1s")
+
+    handle = parent.enqueue()
+    box.advance("1m")
+    assert handle.status().state == "failed"
+    app.jobs.redrive([handle.id], accept_changes=True)
+    box.advance("1m")
+    assert handle.status().state == "succeeded"
+
+
 def test_order_of_sets_and_keys_is_ignored_although_the_result_is_a_list(app, box):
     @app.job
     def child(tags: set[int], chunks: dict[str, Chunk], ids: dict[str, set[int]]):
