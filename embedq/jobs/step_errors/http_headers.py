@@ -40,12 +40,40 @@ def class_with_placeholders(cls: type, placeholder: Callable[[str], Omitted]) ->
                 return found
             if type(found) is list:
                 return [placeholder(args[0]) if each == NOT_STORED else each for each in found]
-            is_replaced = type(found) is str and NOT_STORED in found  # httpx joins the values
-            return placeholder(args[0]) if is_replaced else found
+            return placeholder(args[0]) if _is_replaced(found) else found
 
         return look_up
 
     lookups: dict[str, object] = {
         name: override(getattr(cls, name)) for name in _LOOKUPS if hasattr(cls, name)
     }
+    lookups |= _listings(cls, placeholder)
     return substitute_class((cls,), {}, lookups)  # type: ignore[no-any-return]
+
+
+def _listings(cls: Any, placeholder: Callable[[str], Omitted]) -> dict[str, object]:  # noqa: ANN401
+    """Return replacements for the methods of a header class that list all values."""
+
+    def replaced(pairs: Iterable[tuple[str, object]]) -> list[tuple[str, object]]:
+        return [
+            (name, placeholder(name) if is_credential(name) and _is_replaced(value) else value)
+            for name, value in pairs
+        ]
+
+    def items(headers: object) -> Iterable[tuple[str, object]]:
+        found = cls.items(headers)
+        return replaced(found) if type(found) is list else dict(replaced(found)).items()
+
+    def values(headers: object) -> Iterable[object]:
+        found = items(headers)
+        return [value for _, value in found] if type(found) is list else dict(found).values()
+
+    def multi_items(headers: object) -> list[tuple[str, object]]:
+        return replaced(cls.multi_items(headers))
+
+    methods = (items, values, multi_items)
+    return {each.__name__: each for each in methods if hasattr(cls, each.__name__)}
+
+
+def _is_replaced(value: object) -> bool:
+    return type(value) is str and NOT_STORED in value  # httpx joins the values

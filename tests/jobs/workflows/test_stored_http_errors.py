@@ -11,6 +11,7 @@ import pytest
 import requests
 import trustme
 
+from embedq import InvalidPayload
 from embedq.jobs.step_errors import error_encoder
 from embedq.jobs.step_errors.stored_errors import decode_error, encode_error
 from tests.jobs.workflows.error_shapes import MIB, READER, Refused, again
@@ -147,7 +148,11 @@ def test_url_error_keeps_its_reason():
 def check_cookie_is_a_placeholder(headers):
     assert ("Set-Cookie" in headers, headers.get("Cookie")) == (True, None)
     assert "<not stored>" in f"{dict(headers)}"
-    for value in (headers["set-cookie"], headers.get("Set-Cookie")):
+    pairs = [*headers.items(), *getattr(headers, "multi_items", list)()]
+    pairs += zip(headers.keys(), headers.values(), strict=True)
+    listed = [value for name, value in pairs if name.lower() == "set-cookie"]
+    assert len(listed) >= 2
+    for value in (headers["set-cookie"], headers.get("Set-Cookie"), *listed):
         with pytest.raises(Refused, match="credentials"):
             value.split(";")
 
@@ -159,6 +164,17 @@ def test_cookie_in_an_error_of_urllib_is_a_placeholder(client_context):
             with pytest.raises(Refused, match="credentials"):
                 replayed.headers.get_all("set-cookie")[1].split(";")
         assert error.headers.get_all("set-cookie") == ["a=secret", "b=secret"]
+
+
+def test_call_with_replayed_headers_names_the_cookie(app):
+    @app.job
+    def audit(headers: dict[str, str]):
+        pass
+
+    error = ValueError("failed")
+    error.headers = requests.structures.CaseInsensitiveDict({"Set-Cookie": "secret"})
+    with pytest.raises(InvalidPayload, match=r"error\.headers\['Set-Cookie'\].*inside the step"):
+        audit.call(dict(again(error).headers))
 
 
 def test_cookie_is_refused_in_a_process_that_lacks_the_class_of_the_headers():
