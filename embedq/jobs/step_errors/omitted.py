@@ -79,6 +79,10 @@ class Refusal(NamedTuple):
         """Record that the job can see a placeholder without a refusal."""
         substitutions = self.reader.substitutions
         substitutions.placeholder = substitutions.placeholder or (self.reader.step, self.path)
+        self.log()
+
+    def log(self) -> None:
+        """Record a warning that a placeholder replaces the part."""
         self.reader.warn(
             f"a placeholder replaces {self.path}, which {self.reason}; if a branch or a result "
             f"depends on it, {_REMEDY}"
@@ -107,6 +111,11 @@ class Omitted:
 
     def __getattr__(self, name: str) -> Any:  # noqa: ANN401
         self._embedq_refuse(f".{name}")
+
+    def _embedq_explain(self) -> str:
+        """Return why the value cannot be encoded as JSON."""
+        refusal = self._embedq_refuse
+        return f"it contains {refusal.path}, which {refusal.reason}; {_REMEDY}"
 
     def __repr__(self) -> str:
         return self._embedq_refuse.text()

@@ -190,7 +190,10 @@ class _Decoder:
 
     def _omitted(self, path: str, reason: str, *, is_data: bool = False) -> Omitted:
         refusal = Refusal(self._reader, path, reason)
-        if is_data or reason == TOO_LARGE:  # `is` and functions in C do not call a placeholder
+        # `is` and functions in C do not call a placeholder.
+        if reason == TOO_LARGE:  # unlike a constant, such a value is not compared by identity
+            refusal.log()
+        elif is_data:
             refusal.warn()
         return Omitted(refusal)
 

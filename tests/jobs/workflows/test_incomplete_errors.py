@@ -299,3 +299,24 @@ def test_placeholder_cannot_start_the_steps_of_another_branch(app, box, is_async
     handle.signal("end")
     handle.result()
     assert effects == ["original", "stored"]
+
+
+def test_large_part_that_the_job_does_not_read_allows_names_from_data(app, box):
+    pending = [1, 2]
+
+    def fail():
+        error = ValueError("failed")
+        error.body = b"x" * 2_000_000
+        raise error
+
+    @app.job
+    def job():
+        with pytest.raises(ValueError, match="failed"):
+            step("call", fail)
+        for user in pending.copy():
+            step(f"send-{user}", pending.remove, user)
+            wait_for("go")
+
+    resume(box, job)
+    box.run_until_idle()
+    assert not pending
