@@ -171,7 +171,7 @@ class JobHandle(Serializable, Generic[R]):
         while (record := self._record(deadline)).state not in FINAL_STATES:
             self._unblock(record)
             if check_at <= _monotonic() < deadline:
-                check_at = self._check_stall(record, deadline)
+                check_at = self._check_stall(record, blocks_worker=deadline == math.inf)
             seconds = self._remaining(record, deadline)
             self._check_loop(record, "result()", "await handle.aresult()")
             if record.seq:
@@ -196,7 +196,8 @@ class JobHandle(Serializable, Generic[R]):
             if _is_in_job():
                 await to_thread_or_here(self._unblock, record)
             if check_at <= _monotonic() < deadline:
-                check_at = await to_thread_or_here(self._check_stall, record, deadline)
+                # The job need not await this task, and can cancel it at any time.
+                check_at = await to_thread_or_here(self._check_stall, record)
             seconds = self._remaining(record, deadline)
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds), slots:
@@ -523,6 +524,8 @@ class JobHandle(Serializable, Generic[R]):
 
         backend, running = self._broker.backend, job_context.current_job().waits.delivery
         is_same_database = running.id == backend.ids.encode(running.seq)
+        if record.state == "running" and record.seq != running.seq:
+            return False  # a stopping worker still runs it, but no longer reports its consumer
         if not is_same_database or not self._needed_jobs(record, running.queue):
             return False
         workers = [
@@ -533,13 +536,13 @@ class JobHandle(Serializable, Generic[R]):
         ]
         return workers == [(1, [running.seq])]
 
-    def _check_stall(self, record: JobRecord, deadline: float) -> float:
+    def _check_stall(self, record: JobRecord, *, blocks_worker: bool = False) -> float:
         """Report that nothing running can complete the job. Return the time of the next check."""
         from embedq.broker.waiting import stalls  # noqa: PLC0415  # lazy import
         from embedq.jobs.inspection import explanation  # noqa: PLC0415  # lazy import
 
         is_deadlock = False
-        if deadline == math.inf and job_in(CURRENT_JOB) is not None:
+        if blocks_worker and job_in(CURRENT_JOB) is not None:
             with suppress(EmbedqError):  # the wait reports the error
                 is_deadlock = self._is_blocked_by_caller(record)
         if is_deadlock:

@@ -4,8 +4,10 @@ import asyncio
 import threading
 
 import pytest
+from msgspec.structs import replace
 
-from embedq import Broker, UsageError
+from embedq import Broker, RetryPolicy, UsageError, current_job
+from embedq.broker.monitoring.processes import ProcessRegistry
 from tests.app.harness import wait_until
 from tests.processes import TIMEOUT_S
 
@@ -47,23 +49,70 @@ def test_stopped_broker_lists_jobs_and_schedules(tmp_path, in_memory):
     assert (broker.jobs.list(), broker.jobs.schedules()) == (jobs, schedules)
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-def test_only_worker_of_a_queue_cannot_wait_for_its_job(broker, monkeypatch, is_async):
+def test_only_worker_of_a_queue_cannot_wait_for_its_job(broker, monkeypatch):
     monkeypatch.setattr("embedq.jobs.handle.WARN_AFTER_S", 0.01)
 
+    @broker.job(queue="q")
     def parent() -> str:
         with pytest.raises(UsageError, match="only worker") as raised:
             child.enqueue().result()
         return raised.value.hint
 
-    async def async_parent() -> str:
-        with pytest.raises(UsageError, match="only worker") as raised:
-            await (await child.aenqueue()).aresult()
-        return raised.value.hint
+    child = broker.job(lambda: 1, name="child", queue="q")
+    assert "gather" in parent.enqueue().result(TIMEOUT_S)
+
+
+def test_task_that_the_job_can_cancel_may_wait_for_its_queue(broker, monkeypatch):
+    checked = threading.Event()
+    monkeypatch.setattr("embedq.jobs.handle.WARN_AFTER_S", 0.01)
+    monkeypatch.setattr(
+        "embedq.jobs.inspection.explanation.stall_remedy",
+        lambda record, _: checked.set() if record.name == "child" else None,
+    )
+
+    @broker.job(queue="q")
+    async def parent() -> bool:
+        task = asyncio.create_task((await child.aenqueue()).aresult())
+        await asyncio.to_thread(checked.wait, TIMEOUT_S)
+        return task.cancel()
 
     child = broker.job(lambda: 1, name="child", queue="q")
-    job = broker.job(async_parent if is_async else parent, queue="q")
-    assert "gather" in job.enqueue().result(TIMEOUT_S)
+    assert parent.enqueue().result(TIMEOUT_S) is True
+
+
+def test_job_can_wait_for_one_that_a_stopping_worker_runs(broker, monkeypatch):
+    checked, workers = threading.Event(), ProcessRegistry.processes
+
+    def without_stopping_worker(registry):
+        only = {"concurrency": 1, "calls": ((parent_seq(), 0),)}
+        return [
+            replace(process, consumers=tuple(replace(each, **only) for each in process.consumers))
+            for process in workers(registry)
+        ]
+
+    def parent_seq():
+        return current_job().waits.delivery.seq
+
+    @broker.job(queue="q", concurrency=2)
+    def child():
+        started.set()
+        return checked.wait(TIMEOUT_S)
+
+    @broker.job(queue="q", retry=RetryPolicy(1))
+    def parent():
+        handle = child.enqueue()
+        assert started.wait(TIMEOUT_S)
+        wait_until(lambda: handle.status().state == "running")
+        with monkeypatch.context() as patch:
+            patch.setattr("embedq.jobs.handle.WARN_AFTER_S", 0.01)
+            patch.setattr(
+                "embedq.jobs.inspection.explanation.stall_remedy", lambda *_: checked.set()
+            )
+            patch.setattr(ProcessRegistry, "processes", without_stopping_worker)
+            return handle.result()
+
+    started = threading.Event()
+    assert parent.enqueue().result(TIMEOUT_S) is True
 
 
 @pytest.mark.parametrize("options", [{"queue": "q", "concurrency": 2}, {"queue": "other"}])
