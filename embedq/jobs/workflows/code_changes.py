@@ -22,7 +22,7 @@ from embedq.jobs.workflows.code_digest import (
     text_digest,
     wrapped_functions,
 )
-from embedq.jobs.workflows.name_constants import constant_text, constants_of
+from embedq.jobs.workflows.name_constants import constant_text, constants_of, is_part_of
 from embedq.storage.read.journal import CodeDigest, StoredCode
 
 #: The module and the name under which the job's own function is stored. Both can change.
@@ -103,7 +103,7 @@ class CodeRecord:
         if not self._constants:
             return
         for key, text in self._constants.copy().items():
-            if text in name:
+            if is_part_of(text, name):
                 self._naming.setdefault(key, CodeDigest(*key, text_digest(text), is_named=True))
                 self._constants.pop(key, None)
 

@@ -28,6 +28,25 @@ def constant_text(namespace: Mapping[str, Any], path: str) -> str | None:
     return value if type(value) is str else None
 
 
+def is_part_of(text: str, name: str) -> bool:
+    """Return whether `text` occurs in `name` other than inside a longer word or number."""
+    start = name.find(text)
+    while start >= 0:
+        if _is_boundary(name, start) and _is_boundary(name, start + len(text)):
+            return True
+        start = name.find(text, start + 1)
+    return False
+
+
+def _is_boundary(name: str, index: int) -> bool:
+    if index in {0, len(name)}:
+        return True
+    before, after = name[index - 1], name[index]
+    if before.isalpha() and after.isalpha():
+        return before.islower() and after.isupper()
+    return not (before.isdigit() and after.isdigit())
+
+
 def _is_owner(value: object) -> bool:
     return issubclass(type(value), ModuleType | type)  # `isinstance` would evaluate a lazy proxy
 

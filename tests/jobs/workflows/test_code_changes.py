@@ -88,6 +88,7 @@ def test_renamed_step_is_a_dead_letter(app, box, code, shape, remedy):
 CONSTANTS = {
     "global": ('NAME = "charge"', "NAME"),
     "prefix": ('NAME = "charge"', 'f"{NAME}-1"'),
+    "numbered": ('NAME = "charge"', 'f"{NAME}1"'),
     "class": ('class Steps: PAY = "charge"', "Steps.PAY"),
     "enum": ('import enum\nclass Steps(enum.Enum): PAY = "charge"', "Steps.PAY.value"),
     "module": ('steps = type(asyncio)("steps")\nsteps.PAY = "charge"', "steps.PAY"),
@@ -105,11 +106,12 @@ def test_changed_constant_does_not_repeat_the_step_that_it_names(app, box, code,
     assert redrive(app, box, handle, accept_changes=True).state == "succeeded"
 
 
-def test_constant_that_names_no_step_is_not_part_of_the_code(box, code):
-    old = 'HOST, PREFIX = "first", "mail-"\n' + dedent(DATA).replace(
+@pytest.mark.parametrize("text", ["first", "ai", "mai", "il"])
+def test_constant_that_names_no_step_is_not_part_of_the_code(box, code, text):
+    old = f'HOST, PREFIX = "{text}", "mail-"\n' + dedent(DATA).replace(
         "step(name, do, name)", "HOST and step(PREFIX + name, do, name)"
     )
-    handle = resume(box, code, old, old.replace("first", "second"), sent=code.effects)
+    handle = resume(box, code, old, old.replace(f'"{text}"', '"second"'), sent=code.effects)
     assert (handle.result(), code.effects) == (True, ["a", "b", "c"])
 
 
