@@ -233,8 +233,8 @@ def _overlaps(engine: Core, record: ScheduleRecord) -> bool:
 def overlaps_in_former_queue(engine: Core, record: ScheduleRecord) -> bool:
     """Return whether a run in a former queue makes `overlap="skip"` drop a tick.
 
-    A queue without a worker would block the schedule indefinitely, so it does not count. Call this
-    without the writer lock.
+    A queue that is paused or has no worker would block the schedule indefinitely, so it does not
+    count. Call this without the writer lock.
     """
     if record.definition.overlap != "skip":
         return False

@@ -239,6 +239,26 @@ def test_call_in_the_former_queue_is_an_overlap_if_it_has_a_worker(app, monkeypa
     assert app.tick() == 1
 
 
+def test_call_in_a_paused_former_queue_is_no_overlap(app, monkeypatch):
+    app.define(overlap="skip")
+    assert app.tick() == 1
+    app.broker.queue("report").pause()
+    app.job = app.job.using(queue="new")
+    app.define(overlap="skip")
+    consumer = ConsumerInfo(
+        name="jobs",
+        queue="report",
+        group="default",
+        pool="thread",
+        concurrency=1,
+        running=0,
+        stuck=0,
+    )
+    worker = replace(unreported("worker", 1), consumers=(consumer,))
+    monkeypatch.setattr(ProcessRegistry, "processes", lambda _: [worker])
+    assert app.tick() == 1
+
+
 def test_backfills_and_other_schedules_are_no_overlaps(app):
     app.define(overlap="skip")
     app.define("other", "@yearly")
