@@ -19,7 +19,6 @@ _log = logging.getLogger("embedq.jobs")
 #: The options that a worker takes from the latest declaration of a name, and their fields.
 _SHARED_OPTIONS: Final = {
     "at_most_once": "at_most_once",
-    "retry": "retry",
     "timeout": "timeout",
     "interruptible": "interruptible",
     "store_result": "store_result",
@@ -121,6 +120,8 @@ def _check_shared_options(job: AnyJob, previous: AnyJob, in_queue: AnyJob | None
         for option, field in _SHARED_OPTIONS.items()
         if getattr(job.options, field) != getattr(previous.options, field)
     ]
+    if in_queue is not None and in_queue.options.retry != job.options.retry:
+        different.append("retry")
     if in_queue is not None and in_queue.limits != job.limits:
         different.append("limits")
     if different:

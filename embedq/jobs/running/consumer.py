@@ -40,6 +40,7 @@ class JobRouter:
     ) -> None:
         self.importable: Mapping[str, str] = {}
         self.members: Sequence[str] = [job.name for job in members]
+        self._members = {job.name: job for job in members}
         self._log_level = log_level
         self._log_sender = LogSender()
         self.uses_loop = any(map(_runs_on_loop, members))
@@ -65,10 +66,16 @@ class JobRouter:
         job = self._jobs.get(name)
         if job is None and (job := self._import(name)) is None:
             return None
-        route, retry = self._routes.get(job), self._effective_retry(job.options.retry)
+        route, retry = self._routes.get(job), self._effective_retry(self._retry_of(job))
         if route is None or route.retry is not retry:  # the queue can be declared again
             route = self._routes[job] = self._make_route(job, retry)
         return route
+
+    def _retry_of(self, job: AnyJob) -> RetryPolicy | None:
+        """Return a job's retry policy. Its objects can have another one in each queue."""
+        member = self._members.get(job.name, job)
+        is_other_object = member.instances is job.instances and member.function != job.function
+        return (member if is_other_object else job).options.retry
 
     def _import(self, name: str) -> AnyJob | None:
         """Load a job of another queue, as `using(queue=...)` sends it to a worker process."""
@@ -106,7 +113,7 @@ class JobRouter:
     def attempt_limits(self) -> dict[str, int | None]:
         """Return each job's attempt limit; 0 means unlimited, and None the queue's default."""
         return {
-            name: explicit_limit(job.options.retry)
+            name: explicit_limit(self._retry_of(job))
             for name, job in dict(self._jobs).items()  # another thread may declare a job
         }
 

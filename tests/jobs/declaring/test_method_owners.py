@@ -7,6 +7,7 @@ from functools import wraps
 import pytest
 
 from embedq import Broker, InvalidOption, RetryPolicy
+from embedq.testing import Sandbox
 
 SERIALS = itertools.count()
 
@@ -120,6 +121,30 @@ def test_options_that_each_object_keeps_can_differ(path):
     for number, tenant in enumerate("ab", 1):
         options = {"priority": number, "rate": f"{number}/s", "limit_key": lambda: "key"}
         broker.job(Account(tenant).charge, queue=tenant, **options)
+
+
+class FailingShop:
+    def __init__(self, name, calls):
+        self.name, self.calls = name, calls
+
+    def run(self):
+        self.calls.append(self.name)
+        raise OSError
+
+
+@pytest.mark.parametrize("attempts", [{"a": 1, "b": 3}, {"a": 3, "b": 1}])
+def test_objects_in_different_queues_keep_their_retry_policies(path, attempts):
+    broker, calls = Broker(path), []
+
+    jobs = [
+        broker.job(FailingShop(name, calls).run, queue=name, retry=RetryPolicy(count))
+        for name, count in attempts.items()
+    ]
+    with Sandbox() as sandbox:
+        for job in jobs:
+            job.enqueue()
+        sandbox.advance("1h")
+    assert {name: calls.count(name) for name in attempts} == attempts
 
 
 def test_equal_object_can_change_the_options(path):
