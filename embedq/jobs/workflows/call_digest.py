@@ -52,6 +52,8 @@ class _Digest(msgspec.Struct, array_like=True, omit_defaults=True):
     #: The digest of the same calls without their default fields, if they have any.
     without_defaults: str = ""
     item_orders: ItemOrders = []
+    #: The checksum of the objects on which methods run. It tells gathers with two names apart.
+    objects: int = 0
 
 
 _decode: Final = msgspec.json.Decoder(_Digest).decode
@@ -87,10 +89,13 @@ def digest_calls(bodies: Iterable[bytes]) -> str:
 
 
 def digest_to_store(digest: str, bodies: Sequence[bytes], jobs: Mapping[str, AnyJob]) -> str:
-    """Add the second digest and the order of lists. They are slower, so a replay omits them."""
-    if not any(_has_container(parse_call(body)) for body in bodies):
-        return digest
+    """Add the second digest, the order of lists and the objects. A replay omits these."""
     stored = _decode(digest)
+    if any(job.instances for job in jobs.values()):
+        objects = [(call.instance, call.traits) for call in map(parse_call, bodies)]
+        stored.objects = crc32(msgspec.json.encode(objects))
+    if not any(_has_container(parse_call(body)) for body in bodies):
+        return msgspec.json.encode(stored).decode() if stored.objects else digest
     if (second := digest_calls(_without_defaults(bodies, jobs))) != digest:
         stored.without_defaults = second
     stored.item_orders = item_orders(bodies, jobs)

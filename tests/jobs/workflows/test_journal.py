@@ -548,6 +548,28 @@ def test_gather_that_enqueues_the_same_calls_by_a_new_name_in_every_run_is_stopp
     assert handle.result() == [0]
 
 
+class Shop:
+    def __init__(self, region, pending):
+        self.region, self.pending = region, pending
+
+    def sync(self):
+        self.pending.remove(self.region)
+
+
+def test_gathers_for_one_method_of_different_objects_are_not_renamed(app, box):
+    pending = ["eu", "us"]
+
+    children = {region: app.job(Shop(region, pending).sync) for region in pending}
+
+    @app.job
+    def job():
+        for region in pending.copy():
+            gather(f"sync-{region}", [children[region].call()])
+
+    job.enqueue().result()
+    assert not pending
+
+
 def test_async_job_does_not_enqueue_the_same_calls_by_a_new_name(app, box):
     child, name = app.job(lambda: 1, name="child"), Service()
 
