@@ -151,4 +151,4 @@ def test_equal_object_can_change_the_options(path):
     broker = Broker(path)
     broker.job(Tenant("a free 1").charge, timeout=5)
     job = broker.job(Tenant("a free 1").charge, timeout=9)  # as in a notebook cell that runs again
-    assert broker.jobs.declared(job.name).timeout == 9
+    assert broker.jobs.declared(job.name).options.timeout == 9
