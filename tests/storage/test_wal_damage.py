@@ -72,7 +72,7 @@ def test_gap_in_unsynced_commits_is_a_power_loss(tmp_path):
     assert count_messages(path) == 2
 
 
-def test_unsynced_commits_of_an_earlier_host_are_ignored(tmp_path):
+def test_unsynced_commits_before_the_first_reset_are_ignored(tmp_path):
     path, commits = crash(tmp_path, "normal")
     damage(path, commits[-7])
     second = tmp_path / "second.db"

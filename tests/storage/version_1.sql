@@ -18,7 +18,7 @@ CREATE TABLE dead (
   grp          INTEGER NOT NULL,
   queue        INTEGER NOT NULL,
   died         INTEGER NOT NULL,           -- ms
-  reason       TEXT NOT NULL,              -- code, see embedq.envelope.lifecycle.Reason
+  reason       TEXT NOT NULL,              -- code, see embedq.lifecycle.Reason
   detail       TEXT NOT NULL,
   moved_by     TEXT NOT NULL,
   attempts     BLOB,                       -- MessagePack list of AttemptRecord
@@ -51,7 +51,7 @@ CREATE TABLE delivery (
   session INTEGER,
   started INTEGER NOT NULL,                -- ms
   ended   INTEGER,                         -- ms
-  outcome INTEGER,                         -- embedq.envelope.lifecycle.Outcome; from 10 on final
+  outcome INTEGER,                         -- embedq.lifecycle.Outcome; from 10 on final
   due     INTEGER,                         -- ms: the retry may start
   closed  INTEGER,                         -- order of closing; only where history is kept
   error   BLOB,                            -- MessagePack, see embedq.message.ErrorInfo
