@@ -90,7 +90,8 @@ def _member_values(value: object, keys: Iterable[str]) -> dict[str, object]:
     """Return the values of a mapping or a record by the `keys` of its JSON object."""
     if isinstance(value, Mapping):
         return dict(zip(keys, value.values(), strict=True))
-    fields = record_fields(value.__class__)
+    cls: type = type(value)
+    fields = record_fields(cls)
     return {key: getattr(value, each.attribute) for each in fields for key in each.keys}
 
 
@@ -159,13 +160,14 @@ def has_reordered_result(
 
 def _lengths(value: object, annotation: object) -> Iterator[int]:
     """Yield the length of each sequence of several items in a value, unless its type fixes it."""
+    cls: type = type(value)
     if isinstance(value, Mapping):
         for item in value.values():
             yield from _lengths(item, annotation)
-    elif fields := record_fields(value.__class__):
+    elif fields := record_fields(cls):
         for field in fields:
             item = getattr(value, field.attribute, None)
-            yield from _lengths(item, _field_types(value.__class__).get(field.attribute))
+            yield from _lengths(item, _field_types(cls).get(field.attribute))
     elif isinstance(value, list | tuple):
         is_fixed = isinstance(value, tuple) and (
             hasattr(value, "_fields") or _has_fixed_tuple(annotation, len(value))
