@@ -3,6 +3,7 @@
 import asyncio
 import math
 from datetime import datetime
+from functools import partial
 
 import msgspec
 import pytest
@@ -50,6 +51,8 @@ def queue(clock):
 def check_example(queue, method, name):
     matching, other = EXAMPLES[name]
     call = getattr(queue.dead, method)
+    if (method, name) == ("purge", "group"):  # See test_dead_selection.py.
+        call = partial(call, all=True)
     assert not call(**{name: other})
     assert len(queue.dead) == 1
     assert call(**{name: matching})
@@ -110,9 +113,9 @@ def test_empty_selection_is_refused(queue, method, filters):
     assert len(queue.dead) == 1
 
 
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", [name for name in EXAMPLES if name != "group"])
 @pytest.mark.parametrize("method", CHANGES)
-def test_filter_cannot_be_combined_with_all(queue, method, name):
+def test_filter_other_than_group_cannot_be_combined_with_all(queue, method, name):
     with pytest.raises(InvalidOption, match="all=True cannot be used together"):
         getattr(queue.dead, method)(all=True, **{name: EXAMPLES[name][0]})
 
