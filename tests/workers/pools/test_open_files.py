@@ -139,7 +139,8 @@ def test_the_start_is_refused_only_if_no_worker_can_run(
 ):
     process.soft, process.is_served = process.used + free, is_served
     process.others = [process.soft + 1]  # It does not count against the limit.
-    pools = [SimpleNamespace(spec=Spec(1), lacks_descriptors=lambda e=e: not e) for e in spawned]
+    spec = Spec(ParsedPoolOptions())
+    pools = [SimpleNamespace(spec=spec, lacks_descriptors=lambda e=e: not e) for e in spawned]
     with pytest.raises(StoreFailed, match="ulimit -Hn") if is_refused else nullcontext():
         open_files.check_pools_can_run(pools, SimpleNamespace(local_engine=is_host or None))
 
