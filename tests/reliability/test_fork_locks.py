@@ -40,7 +40,7 @@ def test_child_puts_enqueues_declares_starts_and_stops(tmp_path, role, module):
         module,
         "contrib.django_tasks",
         "jobs.declaring.declarations",
-        "workers.registry",
+        "workers.consumer.registry",
     }
 
 

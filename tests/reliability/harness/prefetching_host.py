@@ -9,8 +9,9 @@ import signal
 import sys
 import threading
 import time
+from importlib import import_module
 
-from embedq import Broker, Delivery
+from embedq import Broker, Delivery, __version__
 
 
 def main(path, kind, fatal=None, delay=None):
@@ -38,7 +39,9 @@ def main(path, kind, fatal=None, delay=None):
 
 
 def make_claim_sizes_deterministic(broker):
-    from embedq.workers.claiming import prefetch
+    # One test lets release 0.10.0 write the progress table.
+    package = "embedq.workers" if __version__.startswith("0.10.") else "embedq.workers.claiming"
+    prefetch = import_module(f"{package}.prefetch")
 
     prefetch.PREFETCH_S = prefetch.HOLD_S = 1e6
     capacity = prefetch.Prefetcher.capacity

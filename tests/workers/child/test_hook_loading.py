@@ -33,7 +33,7 @@ def own():
 def work():
     broker.queue("results").put(calls)
 """
-FAIL_FAST = "from embedq.workers import process_pool\nprocess_pool._START_ATTEMPTS = 1\n"
+FAIL_FAST = "from embedq.workers.pools import process_pool\nprocess_pool._START_ATTEMPTS = 1\n"
 NEEDS_HOOK = "needs the application's hook around_handler(handlers.make_hook.<locals>.hook)"
 HEAD = (
     "from handlers import broker, make_hook\nfrom embedq.workers.child.worker_context import *\n"

@@ -335,7 +335,9 @@ def test_invalid_prefetch_is_refused(options):
 
 
 #: Makes handlers in worker processes count as fast regardless of machine speed.
-FAST = "from embedq.workers import prefetch\nprefetch.PREFETCH_S = prefetch.HOLD_S = 1e6\n"
+FAST = """from embedq.workers.claiming import prefetch
+prefetch.PREFETCH_S = prefetch.HOLD_S = 1e6
+"""
 NUMBERS = """
 numbers = broker.queue("numbers", int)
 
