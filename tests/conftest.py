@@ -90,7 +90,7 @@ ORIGINAL_HANDLERS = {
 ALLOWED_SKIPS = ("only on ",)
 
 # Long tests run first, so that no core is idle at the end.
-LONG = ("slow", "reliability")
+LONG = ("slow", "long", "reliability")
 
 
 @pytest.fixture(autouse=True, scope="session")

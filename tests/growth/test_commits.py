@@ -77,6 +77,7 @@ def run_workload(storage, workload, size):
     return meter
 
 
+@pytest.mark.long
 def test_no_kind_of_commit_grows_with_unrelated_data(storage):
     small, large = (run_scenarios(storage, scenarios.SCENARIOS, size) for size in (SMALL, LARGE))
     not_run = {each.__name__ for each in all_kinds() - (small.seen & large.seen)}

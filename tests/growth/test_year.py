@@ -211,6 +211,7 @@ def simulate(location, *, is_short_lived):
     return cycles, records.finished
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("storage", "is_short_lived"),
     [

@@ -83,6 +83,7 @@ def test_zbuspy_with_signatures(broker, tmp_path, folder):
     assert listener.stats.refused == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_zbuspy_bursts_lose_nothing(path, folder, monkeypatch):
     monkeypatch.setattr(pacing, "MAX_WAIT_S", 120)

@@ -71,6 +71,7 @@ class Deployment:
         wait_until(have_worked, interval=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("route", ["database", "tcp"])
 @pytest.mark.parametrize("first", ["web", "workers"])

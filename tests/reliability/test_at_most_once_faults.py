@@ -18,6 +18,7 @@ ROUNDS = 17 if os.environ.get("EMBEDQ_TEST_LONG") else 1
 POOLS = {"thread", "async", "process"}
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300 + 60 * ROUNDS)
 @pytest.mark.usefixtures("job_location")
 def test_no_call_starts_twice():

@@ -41,7 +41,7 @@ pytestmark = pytest.mark.reliability
 TOO_RARE = {"a retry has no priority", "an ordering key stays blocked"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("short_gaps")
 def test_engine_and_model_agree_with_gaps(storage):
     run_state_machine_as_test(lambda: EngineMachine(storage), settings=storage.runs(RUNS))

@@ -63,6 +63,7 @@ def starts_of(host_path: Path, client_path: Path, *handler: str, planted: str = 
     return lines
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("route", "pool", "seconds"),
     [

@@ -56,6 +56,7 @@ def faults():
     return faults
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("case", [*CASES, *range(20 if LONG else 0)])
 def test_guarantees_hold_through_faults(faults, tmp_path, case):
@@ -91,6 +92,7 @@ def lost_attempts_exceed_a_bound_that_ignores_prefetching(faults, folder):
     assert all(each.startswith("bound exceeded: power-off-host") for each in report.problems)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "check",
     [

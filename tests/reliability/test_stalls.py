@@ -25,16 +25,19 @@ def installed_postgres():
         pytest.skip("the PostgreSQL server is not installed: initdb was not found")
 
 
+@pytest.mark.long
 def test_host_that_holds_the_gil_survives_concurrent_puts(tmp_path):
     cell = Cell.named("sqlite-host-gil-puts-socket", LONG_S)
     assert run_cell(cell, tmp_path).problems == []
 
 
+@pytest.mark.long
 def test_client_that_holds_the_gil_keeps_its_jobs_while_events_arrive(tmp_path):
     cell = Cell.named("sqlite-client-gil-events-socket", LONG_S)
     assert run_cell(cell, tmp_path).problems == []
 
 
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.usefixtures("installed_postgres")
 def test_client_with_large_puts_takes_over_from_a_suspended_host(tmp_path):
@@ -42,6 +45,7 @@ def test_client_with_large_puts_takes_over_from_a_suspended_host(tmp_path):
     assert run_cell(cell, tmp_path).problems == []
 
 
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.usefixtures("installed_postgres")
 def test_steps_through_the_database_wait_for_an_absent_standby(tmp_path):

@@ -52,6 +52,7 @@ def kill_at_each_call(parent, call, **options):
     raise AssertionError(f"the script makes more than {limit} calls of {call}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", [1, 2, 3] if LONG else [1])
 def test_kill_at_any_write_loses_nothing(folder, start):
     stride = 3 if LONG else 7  # coprime with the writes per commit, to hit each of them

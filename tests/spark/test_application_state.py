@@ -12,12 +12,14 @@ from tests.spark.application_state import CHECKS, count, jobs, value
 from tests.spark.handlers import WAIT_S, ZONE, declare, first_factories, views
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_run_follows_the_application(spark, path, tmp_path, check):
     with first_factories(spark), Broker(path, durability="normal") as broker:
         check(broker, spark, tmp_path)
 
 
+@pytest.mark.long
 def test_run_follows_the_application_on_connect(run_module, connect_url):
     run_module("application_state", connect_url)
 

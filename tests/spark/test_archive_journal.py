@@ -133,6 +133,7 @@ class Scenario:
         self.check()
 
 
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.parametrize("seed", range(12 if LONG else 3))
 def test_archive_agrees_with_the_journal(spark, postgres, tmp_path, seed):

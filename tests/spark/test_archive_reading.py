@@ -54,6 +54,7 @@ def add_uncommitted_files(folder):
         shutil.copy(file, copy)
 
 
+@pytest.mark.long
 def test_pipelines_read_the_committed_files_of_a_period(spark, folder, tmp_path, caplog):
     from pyarrow import parquet
 

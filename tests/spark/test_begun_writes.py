@@ -53,6 +53,7 @@ def is_finishing(handle):
     return any("write has finished" in each for each in handle.status().warnings)
 
 
+@pytest.mark.long
 def test_every_way_to_write_finishes_or_keeps_the_old_rows(spark, tmp_path):
     begun_writes.check_ways(spark, tmp_path, begun_writes.WAYS)
 

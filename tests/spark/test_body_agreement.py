@@ -179,6 +179,7 @@ def agrees(column, expected):
     return plain(column) == expected
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_bodies(spark, broker, set_zone, seed):

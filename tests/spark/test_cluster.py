@@ -83,6 +83,7 @@ def ordered(orders):
     return sorted(orders, key=itemgetter("number"))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(1_600)
 def test_a_cluster_that_loses_an_executor_agrees_with_the_journal_and_hides_the_key(
     spark_settings, spark_env, tmp_path

@@ -21,6 +21,7 @@ class Order:
     note: str | None
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_reads_writes_streams_jobs_and_pipelines(connect_url, tmp_path):
     from tests import processes

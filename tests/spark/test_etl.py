@@ -126,6 +126,7 @@ def test_nightly_job_loads_each_day_once_when_the_clocks_change(first):
     assert loaded == [first + timedelta(days=n) for n in range(6)]
 
 
+@pytest.mark.long
 def test_tables_equal_those_of_scripts(spark, spark_settings, spark_env, tmp_path, monkeypatch):
     today = datetime.now(ZoneInfo("Europe/Paris")).date()
     days = ["2026-01-01", "2026-01-02", "2026-01-03"]

@@ -28,26 +28,31 @@ def broker(spark, path):
         yield broker
 
 
+@pytest.mark.long
 @every_mode
 def test_jobs_have_the_settings_of_scripts(fresh, modes):
     styles.check(styles.exact_programs, modes, fresh)
 
 
+@pytest.mark.long
 @every_mode
 def test_factories_that_return_a_global_session(fresh, modes):
     styles.check(styles.global_programs, modes, fresh)
 
 
+@pytest.mark.long
 @every_mode
 def test_ambiguous_setting_is_reported_and_overwrite_stays_dynamic(fresh, modes):
     styles.check(styles.ambiguous_programs, modes, fresh, is_exact=False)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_factories_that_start_the_session(run_module, spark_settings):
     run_module("factory_styles", json.dumps(spark_settings))
 
 
+@pytest.mark.long
 def test_factories_and_sandboxes_on_connect(run_module, connect_url):
     run_module("factory_styles", connect_url)
 

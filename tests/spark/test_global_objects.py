@@ -35,6 +35,7 @@ def test_view_reads_what_runs_have_written_to_its_table(broker, spark, tmp_path)
     global_objects.check_view_of_a_table(broker, spark, tmp_path)
 
 
+@pytest.mark.long
 def test_connect_directs_global_objects_to_the_run(run_module, connect_url):
     run_module("global_objects", connect_url)
 

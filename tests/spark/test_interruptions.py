@@ -175,6 +175,7 @@ def test_run_fails_when_spark_submit_exits_while_the_worker_is_idle(path, monkey
             broker.run()
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_worker_recovers_from_a_lost_jvm_or_ends_with_an_error(
     tmp_path, spark_settings, spark_env

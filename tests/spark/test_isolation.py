@@ -355,6 +355,7 @@ def by_method(value, spark=None):
     return factory
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["isolated", "shared"])
 def test_each_call_has_the_settings_of_its_own_factory(broker, spark, mode):
     values = ["dynamic", "static", None, "dynamic"]

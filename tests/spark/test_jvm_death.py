@@ -14,6 +14,7 @@ from tests import processes
 PROGRAM = Path(__file__).with_name("jvm_death.py")
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(900)  # two JVMs start, on a machine that may be busy
 def test_jobs_restart_on_one_new_jvm_without_counting_an_attempt(

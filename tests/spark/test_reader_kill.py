@@ -107,6 +107,7 @@ def wait_for_end(pid: int) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.long
 @pytest.mark.reliability
 @pytest.mark.timeout(1200)  # two JVMs start, on a machine that may be busy
 @pytest.mark.parametrize(("killed", "seed"), SCENARIOS)

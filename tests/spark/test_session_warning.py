@@ -46,6 +46,7 @@ def doctor(location):
     return Command(location).ok("doctor", "--skip-check")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["host", "client"])
 def test_status_page_and_doctor_show_the_latest_error(location, role, monkeypatch):
     writes, execute = [], SaveObservations.execute
@@ -81,6 +82,7 @@ def test_status_page_and_doctor_show_the_latest_error(location, role, monkeypatc
         assert "Spark session" not in doctor(location)
 
 
+@pytest.mark.long
 def test_warning_names_the_java_cause(path):
     frames = "\n\tat org.apache.spark.SparkContext.init(SparkContext.scala:1)" * 200
     factory = Factory(
@@ -96,6 +98,7 @@ def test_warning_names_the_java_cause(path):
     assert warning.endswith("no master Caused by: java.net.ConnectException: refused")
 
 
+@pytest.mark.long
 def test_session_in_another_broker_removes_the_warning(spark, path):
     started, finish = threading.Event(), threading.Event()
 

@@ -78,6 +78,7 @@ def test_write_is_refused_if_its_mode_cannot_be_read(spark, tmp_path, table, mon
     assert in_call(spark, tmp_path, lambda stop: stop() and table.is_protected())
 
 
+@pytest.mark.long
 def test_connect_has_the_same_rules(run_module, connect_url):
     run_module("stopped_writes", connect_url)
 
@@ -150,6 +151,7 @@ def test_client_asks_the_host_for_its_lease(spark, location, table, monkeypatch)
     assert table.ids() == OLD
 
 
+@pytest.mark.long
 def test_threads_belong_to_the_call_until_it_ends_and_functions_until_they_end(
     spark, tmp_path, table
 ):

@@ -37,6 +37,7 @@ def rate_query(spark, checkpoint):
     return writer.option("checkpointLocation", str(checkpoint)).start()
 
 
+@pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(1800)  # three JVMs start
 @pytest.mark.parametrize("store", ["sqlite", pytest.param("postgres", marks=pytest.mark.system)])

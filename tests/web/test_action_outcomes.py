@@ -244,7 +244,7 @@ def test_notices_name_the_reason_and_a_link_cannot_choose_their_text(broker):
         assert notices(client.page("/job", id=failed.id, done=done)) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.system
 def test_signals_in_a_browser(broker):
     def send(handle, name, value, role="status", *, replace=False):
@@ -274,7 +274,7 @@ def test_signals_in_a_browser(broker):
         assert signals(failed) == {"payment": 5}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.system
 def test_cancels_in_a_browser(broker):
     def press(handle, label):

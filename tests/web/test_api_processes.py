@@ -315,6 +315,7 @@ expected-statuses = ["2xx", "404", "409", "422"]
 """
 
 
+@pytest.mark.long
 @pytest.mark.system
 def test_schemathesis_finds_no_failure(broker, tmp_path):
     pytest.importorskip("jsonschema_rs")  # installed with Schemathesis, which is slow to import

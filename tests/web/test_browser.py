@@ -44,6 +44,7 @@ def test_find_a_failure_read_its_traceback_and_redrive_it(dashboard, orders):
     assert (orders.stats().length, len(orders.dead)) == (2, 0)
 
 
+@pytest.mark.long
 def test_markup_stays_text_and_fits_a_phone_on_every_page(broker, dashboard, client):
     fill_every_field(broker, MARKUP, MARKUP)
     pages = crawl(client, "/") | {"/?filter=" + MARKUP: client.page("/", filter=MARKUP)}

@@ -97,6 +97,7 @@ def operate(page, broker, folder):
     assert pid not in {each.pid for each in broker.workers()}, "it ran outside the pool"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("upstream", ["mounted", "standalone"])
 def test_main_tasks_behind_a_tls_proxy(servers, tmp_path, upstream):
     broker, urls = servers

@@ -57,6 +57,7 @@ def outcomes(page):
     return [outcome for _, outcome in page.evaluate(ROWS)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pool", ["process", "thread", "asyncio"])
 def test_failed_and_running_steps_a_redrive_and_the_duration(deploy_pool, job_location, pool):  # noqa: F811
     broker, job = deploy_pool(declare, pool)

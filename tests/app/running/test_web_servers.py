@@ -38,6 +38,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS if LONG else ["uvicorn", "gunicorn-preload"])
 def test_server_survives_host_kill_and_reload_then_stops_cleanly(
     tmp_path: Path, name: str

@@ -523,7 +523,7 @@ def run_model(location, seed, monkeypatch):
         model.run(250)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_random_operations_follow_the_rules(storage, monkeypatch):
     for seed in range(4 if storage.is_postgres else 24):
         with storage.database() as location:

@@ -76,7 +76,7 @@ def test_further_options_take_precedence_and_do_not_change_the_decorator(embedq_
         job(None)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_mypy_accepts_correct_calls_and_refuses_wrong_ones(tmp_path):
     path = tmp_path / "shop.py"
     path.write_text(PROGRAM, "utf-8")

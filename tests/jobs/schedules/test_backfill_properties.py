@@ -52,7 +52,7 @@ def cases(draw):
     return options, draw(times)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(cases(), st.booleans())
 @example(({"cron": "0 */20 0 * * 0", "tz": "America/Santiago"}, [SKIPPED_MIDNIGHT] * 2), True)

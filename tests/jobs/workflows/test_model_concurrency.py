@@ -43,7 +43,7 @@ def test_programs_on_a_pool(job_location, storage, tmp_path, pool, batch):
     check_on_pool(pool, list(map(generate, range(start, start + BATCH))), tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("batch", range(SCALE))
 @pytest.mark.parametrize("pool", ["single worker", "single key slot"])
 def test_parents_with_heartbeats_share_one_slot(job_location, storage, tmp_path, pool, batch):

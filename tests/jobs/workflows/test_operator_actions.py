@@ -249,7 +249,7 @@ def test_cleanup_has_the_guards_of_other_actions(broker, saga, action):
     assert handle.status().state == "suspended"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.system
 def test_cancel_with_cleanup_in_a_browser(broker, saga):
     handle = saga()

@@ -284,7 +284,7 @@ class Exploration:
         self.drain()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_ordered_batches_match_the_model(storage, clock):
     coverage = Counter()
     for seed in range(6 if storage.is_postgres else 40):

@@ -93,6 +93,7 @@ def stack():
         yield stack
 
 
+@pytest.mark.long
 @every_store_and_route
 @pytest.mark.parametrize("role", ["auto", "client"], ids=["takes over", "stays a client"])
 def test_job_runs_once_across_changes_of_host(stack, tmp_path, location, storage, route, role):

@@ -208,6 +208,7 @@ def test_prefetched_messages_are_recalled_and_the_running_one_times_out(scene):
     assert (group.acked, group.delayed, scene.runs) == (110, 1, 1)
 
 
+@pytest.mark.long
 def test_every_interface_names_the_process(scene):
     scene.start_idle()
     scene.hang()

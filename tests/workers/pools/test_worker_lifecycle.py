@@ -194,6 +194,7 @@ def test_worker_that_fails_to_start_is_reported_and_replaced(run):
     expect(program.survivors)
 
 
+@pytest.mark.long
 def test_repeated_ctrl_c_ends_the_program(run):
     program = run(ALL)
     program.wait_until_blocked()
