@@ -138,7 +138,7 @@ def _worker(activity: ProcessActivity, host: Backend) -> WorkerInfo:
         queues=sorted({each.queue for each in process.consumers}),
         concurrency=sum(each.concurrency for each in process.consumers),
         running=activity.running,
-        jobs=list(map(job, activity.listed or ())),
+        jobs=list(map(job, activity.listed)),
         stuck=sum(each.stuck for each in process.consumers),
         route=process.route or None,
         unresponsive_s=process.unresponsive_s,

@@ -30,20 +30,19 @@ class RunningRecord(msgspec.Struct, frozen=True):
 class ProcessActivity(msgspec.Struct):
     """A process, the number of its running messages, and those that have run longest.
 
-    `listed` is None if the host is too old to report them. `stuck` has the abandoned calls that
-    have not returned, which do not count as running.
+    `stuck` has the abandoned calls that have not returned, which do not count as running.
     """
 
     process: ProcessInfo
     running: int = 0
-    listed: list[RunningRecord] | None = None
+    listed: list[RunningRecord] = []
     stuck: list[RunningRecord] = []
 
 
 def process_activity(engine: Core) -> list[ProcessActivity]:
     """Implement `Admin.process_activity`."""
     registry = engine.process_registry
-    found = [ProcessActivity(each, 0, []) for each in registry.processes()]
+    found = [ProcessActivity(each) for each in registry.processes()]
     reported, clients = found.copy(), {each.id: each for each in registry.client_sessions()}
     owners: dict[int, ProcessActivity] = {}
     listed: list[tuple[OpenDelivery, int]] = []
@@ -54,7 +53,7 @@ def process_activity(engine: Core) -> list[ProcessActivity]:
         pid = clients[session].pid if session in clients else os.getpid() if is_own else 0
         if session not in owners:
             if (owner := _owner(reported, clients, session, pid)) is None:
-                found.append(owner := ProcessActivity(unreported(row.worker, pid), 0, []))
+                found.append(owner := ProcessActivity(unreported(row.worker, pid)))
             owners[session] = owner
         owners[session].running += 1
         if owners[session].running <= LISTED_MAX:
@@ -63,8 +62,8 @@ def process_activity(engine: Core) -> list[ProcessActivity]:
     for (row, pid), name in zip(listed, names, strict=True):
         if name is None:  # it has finished in the meantime
             owners[row.session].running -= 1
-        elif (records := owners[row.session].listed) is not None:
-            records.append(
+        else:
+            owners[row.session].listed.append(
                 RunningRecord(row.seq, *name, row.attempt, row.started, row.worker, pid)
             )
     for activity in reported:
@@ -81,7 +80,7 @@ def _add_cancelled(engine: Core, activity: ProcessActivity) -> None:
     rows = engine.reader.read(cancelled_calls, list(pids))
     cancelled = [RunningRecord(*row, pids[row[0]], cancelled=True) for row in rows]
     activity.running += len(cancelled)
-    records = sorted([*(activity.listed or ()), *cancelled], key=lambda each: each.started)
+    records = sorted([*activity.listed, *cancelled], key=lambda each: each.started)
     activity.listed = records[:LISTED_MAX]
 
 

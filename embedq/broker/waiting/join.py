@@ -38,7 +38,6 @@ def join(
 
     Raises:
         TimeoutError: Work remains after `timeout` seconds.
-        InvalidOption: The host is too old to support this call.
     """
     deadline = _Deadline(timeout)
     names = None if targets is None else list(targets)
