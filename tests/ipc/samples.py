@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.producer_admin.queues import GroupInfo, QueueInfo
 from embedq.ipc.client.handles import RemoteQueue
 from embedq.ipc.protocol import WireLease
 from embedq.policy import QueuePolicy

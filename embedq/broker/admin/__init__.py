@@ -27,9 +27,6 @@ from embedq.broker.admin.streams import StreamAdmin
 from embedq.broker.admin.waiting import WaitingAdmin
 from embedq.broker.admin.workflows import WorkflowAdmin
 from embedq.broker.producer_admin import ProducerAdmin
-from embedq.broker.producer_admin.queues import GroupInfo, QueueInfo
-
-__all__ = ["Admin", "GroupInfo", "QueueInfo"]
 
 
 class Admin(

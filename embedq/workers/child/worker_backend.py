@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from embedq.broker.admin import GroupInfo, QueueInfo
+from embedq.broker.producer_admin.queues import GroupInfo, QueueInfo
 from embedq.errors import GroupNotFound, QueueNotFound
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.handles import RemoteGroup, RemoteQueue

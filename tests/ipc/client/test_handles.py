@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from embedq.broker.admin import GroupInfo
 from embedq.broker.dispositions import ACK, RELEASED, Disposition
+from embedq.broker.producer_admin.queues import GroupInfo
 from embedq.ipc import protocol
 from embedq.ipc.client.engine import RemoteEngine
 from embedq.ipc.client.handles import HeldLeases
