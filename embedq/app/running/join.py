@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from embedq.app.transactions import Transactions
 from embedq.broker.backend import Backend
-from embedq.broker.waiting.idle import IdleState, Target
+from embedq.broker.waiting.idle import Target
 from embedq.broker.waiting.join import ajoin, join
 from embedq.clock import SystemClock
 from embedq.errors import UsageError
@@ -84,13 +84,14 @@ class Join:
                 return
             time.sleep(pause)
 
-    def _wait_for_queues(self, backend: Backend, timeout: float | None) -> IdleState:
+    def _wait_for_queues(self, backend: Backend, timeout: float | None) -> None:
         self._check_exit(backend, timeout)
         while timeout is None:
             with suppress(TimeoutError):
-                return join(backend, self._targets, WARN_AFTER_S)
+                join(backend, self._targets, WARN_AFTER_S)
+                return
             self._check_consumers(backend)
-        return join(backend, self._targets, timeout)
+        join(backend, self._targets, timeout)
 
     async def await_idle(self, timeout: float | None) -> None:
         """Async version of `wait`."""
@@ -119,15 +120,16 @@ class Join:
                 return
             await asyncio.sleep(pause)
 
-    async def _await_queues(self, backend: Backend, timeout: float | None) -> IdleState:
+    async def _await_queues(self, backend: Backend, timeout: float | None) -> None:
         from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
         self._check_exit(backend, timeout)
         while timeout is None:
             with suppress(TimeoutError):
-                return await ajoin(backend, self._targets, WARN_AFTER_S)
+                await ajoin(backend, self._targets, WARN_AFTER_S)
+                return
             await to_thread_or_here(self._check_consumers, backend)
-        return await ajoin(backend, self._targets, timeout)
+        await ajoin(backend, self._targets, timeout)
 
     def _check_consumers(self, backend: Backend) -> None:
         """Warn once about missing consumers. Raise QueueError if a process pool cannot start."""
