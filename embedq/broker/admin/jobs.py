@@ -10,10 +10,7 @@ from embedq.storage.ops import SaveProgress
 from embedq.storage.ops.job_logs import SaveLogs
 from embedq.storage.read import job_scan as job_scans, jobs as job_queries, reopening
 from embedq.storage.read.job_logs import AttemptLines, LogChunk
-from embedq.storage.read.jobs import (
-    JobProgress,
-    JobRecord,
-)
+from embedq.storage.read.jobs import JobProgress, JobRecord
 
 
 class JobAdmin(AdminBase):

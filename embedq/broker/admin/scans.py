@@ -9,10 +9,7 @@ import msgspec
 
 from embedq.broker.core import Core
 from embedq.broker.producer_admin.base import AdminBase, serialized
-from embedq.broker.queues.offsets import (
-    commit_offset,
-    register_offset_group,
-)
+from embedq.broker.queues.offsets import commit_offset, register_offset_group
 from embedq.errors import InvalidOption
 from embedq.storage.read import scan
 

@@ -8,10 +8,7 @@ from embedq.broker.jobs.bounds import UNBOUNDED, Bounds, with_bounds
 from embedq.broker.jobs.declarations import Declarations
 from embedq.broker.producer_admin.base import AdminBase, recorded
 from embedq.storage.read import jobs as job_queries
-from embedq.storage.read.jobs import (
-    ScheduleDefinition,
-    ScheduleRecord,
-)
+from embedq.storage.read.jobs import ScheduleDefinition, ScheduleRecord
 
 
 class ScheduleAdmin(AdminBase):

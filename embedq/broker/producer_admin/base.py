@@ -6,10 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from embedq.broker.core import Core
-from embedq.broker.queues.registry import (
-    get_group,
-    get_queue,
-)
+from embedq.broker.queues.registry import get_group, get_queue
 from embedq.broker.state import GroupState, QueueState
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -11,14 +11,8 @@ from embedq.broker.producer_admin.base import AdminBase, non_idempotent, recorde
 from embedq.broker.queues import group_starts, queue_defaults
 from embedq.broker.queues.deletion import delete_queue
 from embedq.broker.queues.group_removal import remove_group
-from embedq.broker.queues.offsets import (
-    group_position,
-    seek_group,
-)
-from embedq.broker.queues.registry import (
-    ensure_group,
-    pause_queue,
-)
+from embedq.broker.queues.offsets import group_position, seek_group
+from embedq.broker.queues.registry import ensure_group, pause_queue
 from embedq.broker.state import GroupUse, QueueState
 from embedq.names import is_stream_queue
 from embedq.policy import QueuePolicy

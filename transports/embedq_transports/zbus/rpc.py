@@ -122,10 +122,7 @@ class RpcHandler:
                 request.reply(200, f"OK, BIND URL (mq={mq})")
 
         broker.call(
-            broker.admin.queues,
-            request.on_success(on_queues),
-            right="manage",
-            queue=queue,
+            broker.admin.queues, request.on_success(on_queues), right="manage", queue=queue
         )
 
     def _publish(self, request: RequestContext, queue: str) -> None:
