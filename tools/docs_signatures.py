@@ -56,7 +56,6 @@ def type_text(annotation: object, names: Mapping[str, Any]) -> str:
     return text.replace(_DURATION, "Duration").replace("'", '"')
 
 
-@cache
 def _imported(module_name: str, name: str) -> object:
     """Return what `from module_name import name` binds, which can be a submodule."""
     module = import_module(module_name)
@@ -65,6 +64,7 @@ def _imported(module_name: str, name: str) -> object:
     )
 
 
+@cache
 def _names(module_name: str) -> Mapping[str, Any]:
     """Return a module's globals, and what it imports from embedq only for type checkers."""
     module = sys.modules[module_name]
