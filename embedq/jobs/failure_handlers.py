@@ -152,7 +152,7 @@ def _declaration(job: str, handler: AnyJob) -> FailureHandler:
         handler.codec.encode_failure_call(),
         JSON,
         {JOB_HEADER: handler.name} if handler.limits else None,
-        priority=handler.declared_options.get("priority", 0),
+        priority=handler.options.priority or 0,
         max_attempts=explicit_limit(handler.options.retry),
     )
     name = handler.codec.imported_as or handler.name

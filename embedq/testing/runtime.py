@@ -52,7 +52,7 @@ class SandboxRuntime(Runtime):
         for broker in reversed(all_brokers()):
             is_declared = any(name in (spec.jobs or ()) for spec in broker.consumers)
             if is_declared and broker.backend is backend and (job := broker.jobs.declared(name)):
-                return job.declared_options.get("priority", 0)
+                return job.options.priority or 0
         return 0
 
     def run_due_jobs(self) -> None:
