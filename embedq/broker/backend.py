@@ -21,7 +21,7 @@ from embedq.telemetry.events import Events
 
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
-    from embedq.broker.producer_admin import ProducerAdmin
+    from embedq.broker.producer_admin.admin import ProducerAdmin
 
 #: Whether a client's async requests wait for a host without a timeout. The next host recognizes a
 #: put that is still pending, but would store a repeated one again.

@@ -67,7 +67,7 @@ from embedq.telemetry.events import Counts, Events
 if TYPE_CHECKING:
     from embedq.broker.admin import Admin
     from embedq.broker.aio import LoopWaiter
-    from embedq.broker.producer_admin import ProducerAdmin
+    from embedq.broker.producer_admin.admin import ProducerAdmin
     from embedq.storage.backup import BackupReport
     from embedq.storage.verify import Verifier
 
@@ -178,7 +178,7 @@ class Engine:
     @cached_property
     def producer_admin(self) -> ProducerAdmin:
         """The part of `admin` that a producer needs."""
-        from embedq.broker.producer_admin import ProducerAdmin  # noqa: PLC0415
+        from embedq.broker.producer_admin.admin import ProducerAdmin  # noqa: PLC0415
 
         return ProducerAdmin(self)
 

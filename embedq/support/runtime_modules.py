@@ -32,7 +32,7 @@ JOB_MODULES: Final = (
     "embedq.broker.jobs.timetable",
     "embedq.broker.jobs.waiting",
     "embedq.broker.limits.quota_status",
-    "embedq.broker.producer_admin",
+    "embedq.broker.producer_admin.admin",
     "embedq.broker.recovery.crash_reports",
     "embedq.broker.redaction.redaction_rules",
     "embedq.broker.redaction.redactor",

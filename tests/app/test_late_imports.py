@@ -159,3 +159,37 @@ with broker:
 """
     ended = run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "1\n", "")
+
+
+CONCURRENT_FIRST_USE = """
+import sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from importlib import _bootstrap, machinery
+from embedq.broker.engine import Engine
+
+PACKAGE = "embedq.broker.producer_admin"
+has_lock = threading.Event()
+
+def create_module(loader, spec):
+    # The thread holds the lock of the package, which is not in sys.modules yet.
+    if spec.name == PACKAGE and not has_lock.is_set():
+        has_lock.set()
+        while not _bootstrap._get_module_lock(PACKAGE).waiters:
+            time.sleep(0.001)
+
+def import_admin():
+    has_lock.wait()
+    import embedq.broker.admin
+
+machinery.SourceFileLoader.create_module = create_module
+with ThreadPoolExecutor(1) as pool:
+    imported = pool.submit(import_admin)
+    Engine.producer_admin.func(None)
+    imported.result()
+"""
+
+
+def test_one_thread_can_import_admin_while_another_imports_the_part_for_producers(tmp_path):
+    command = [sys.executable, "-c", CONCURRENT_FIRST_USE]
+    ended = run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "")

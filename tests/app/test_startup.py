@@ -81,8 +81,8 @@ def imported(folder, more=""):
 @pytest.mark.parametrize(
     ("role", "limit", "unused"),
     [
-        ("host", 343, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
-        ("client", 375, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
+        ("host", 344, [*NOT_FOR_PRODUCERS, "embedq.ipc.client", "zmq"]),
+        ("client", 376, [*NOT_FOR_PRODUCERS, "embedq.ipc.host.requests"]),
         ("command", 185, ["embedq.app.broker", "embedq.broker.core", "embedq.storage.ops", "zmq"]),
     ],
 )

@@ -26,7 +26,7 @@ from embedq.broker.admin.stored_data import StoredDataAdmin
 from embedq.broker.admin.streams import StreamAdmin
 from embedq.broker.admin.waiting import WaitingAdmin
 from embedq.broker.admin.workflows import WorkflowAdmin
-from embedq.broker.producer_admin import ProducerAdmin
+from embedq.broker.producer_admin.admin import ProducerAdmin
 
 
 class Admin(

@@ -2,16 +2,7 @@
 
 It is a separate package so that a short script does not import the code of the other operations.
 The rules for RPC methods in `embedq.broker.admin` also apply here.
+
+This module imports nothing. Otherwise, a thread that imports the package could deadlock with one
+that imports one of its modules.
 """
-
-from embedq.broker.producer_admin.job_declarations import JobDeclarationAdmin
-from embedq.broker.producer_admin.queues import QueueAdmin
-from embedq.broker.producer_admin.redaction import RedactionAdmin
-
-
-class ProducerAdmin(QueueAdmin, JobDeclarationAdmin, RedactionAdmin):
-    """The operations with which a process declares what it puts and enqueues.
-
-    An engine has this object in addition to its `Admin`. Only `Admin` may renew or remove failure
-    handlers, because the object that does so remembers which workers have declared them.
-    """

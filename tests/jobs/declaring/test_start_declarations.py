@@ -3,7 +3,7 @@
 import pytest
 
 from embedq import Broker, RetryPolicy, StoreBusy
-from embedq.broker.producer_admin import ProducerAdmin
+from embedq.broker.producer_admin.admin import ProducerAdmin
 from embedq.storage.read.failure_handlers import failure_handlers
 from embedq.workers import manager
 from tests.polling import wait_until
