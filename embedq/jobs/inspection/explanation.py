@@ -185,7 +185,7 @@ def _host_clauses(
 
 def _cancelled_job(host: Backend, queue: str) -> OtherJob | None:
     """Return a job that occupies a worker of the queue after its cancellation."""
-    running = (job for each in host.admin.process_activity() for job in each.listed or ())
+    running = (job for each in host.admin.process_activity() for job in each.listed)
     found = (job for job in running if job.cancelled and job.queue == queue)
     return next((OtherJob(job.seq, job.job or "") for job in found), None)
 
