@@ -126,16 +126,36 @@ def redefine(
     now: int,
     next_tick: int | None,
 ) -> None:
-    """Replace a definition. A removed schedule, or one whose timing changes, starts at `now`."""
+    """Replace a definition. A removed schedule, or one whose timing changes, starts at `now`.
+
+    If only the bounds change, the schedule continues with its first missed tick within them.
+    """
     old, record.definition = record.definition, definition
     if record.removed:  # `now` may precede a tick that was handled while this call was waiting
         record.last_tick = min(record.last_tick, engine.now_ms())
         record.pauses = ()
     if record.removed or (old.expression, old.tz) != (definition.expression, definition.tz):
-        record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
+        missed = None if record.removed else _first_missed_tick(record, old, now)
+        if missed is None:
+            record.last_tick, record.next_tick = max(record.last_tick, now), next_tick
+        else:
+            record.last_tick, record.next_tick = missed - 1, missed
     if record.next_tick is not None and record.next_tick <= record.last_tick:
         record.next_tick = _next_tick(definition, record.last_tick)  # the clock has moved back
     record.removed = False
+
+
+def _first_missed_tick(record: ScheduleRecord, old: ScheduleDefinition, now: int) -> int | None:
+    """Return the first due tick of `old` that remains if only the bounds have changed."""
+    new = record.definition
+    if record.next_tick is None or old.tz != new.tz:
+        return None
+    if split_bounds(old.expression)[0] != split_bounds(new.expression)[0]:
+        return None
+    tick = _next_tick(new, max(record.last_tick, record.next_tick - 1))
+    if tick is None or tick > now:
+        return None
+    return tick if _next_tick(old, tick - 1) == tick else None  # an interval counts from `start`
 
 
 def handle_tick(engine: Core, name: str, tick: int, next_tick: int | None, *, skip: bool) -> bool:

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from embedq import Broker, InvalidOption, current_job
+from embedq.broker.jobs.schedules import TICK_HEADER
 from embedq.cli.exits import Exit
 from embedq.testing import Sandbox
 from tests.cli.conftest import Command
@@ -179,22 +180,36 @@ def test_pause_across_a_bound_skips_its_ticks(create, pause, resume, hours):
 
 
 @pytest.mark.parametrize(
-    ("change", "count"), [({}, 2), ({"start": PAST + HOUR}, 0), ({"end": 4e9}, 0)]
+    ("old", "new", "hours"),
+    [
+        ((-9, 9), (-9, 9), [1, 2, 3]),
+        ((-9, 9), (-9, 99), [1, 2, 3]),
+        ((-9, 1), (-9, 99), [1, 2, 3]),
+        ((-9, 9), (-9, 2), [1, 2]),
+        ((-9, 9), (-9, 0), []),
+        ((-9, 9), (2, 9), [2, 3]),
+        ((2, 9), (-9, 9), [2, 3]),
+        ((5, 9), (-9, 9), []),  # no tick was missed
+        ((-9, 0), (-9, 99), []),  # the schedule had ended
+        ((-9, 9), (-8.5, 9), []),  # the ticks have moved
+    ],
 )
-def test_restart_keeps_missed_ticks_unless_a_bound_changes(
-    idle, path, clock, create, change, count
+def test_restart_keeps_the_missed_ticks_within_new_bounds(
+    idle, path, clock, after, create, *, old, new, hours
 ):
-    options = {"every": "1h", "start": PAST, "end": 5e9, "catch_up": "all"}
-    create(idle, **options)
-    before = idle.jobs.get_schedule("s")
+    create(
+        idle, every="1h", start=after(old[0]), end=after(old[1]), catch_up="all", overlap="allow"
+    )
+    run_due(idle)
     idle.stop()
-    clock.advance(2 * 3600)
+    clock.advance(3 * 3600)
     restarted = Broker(path, clock=clock)
     try:
-        create(restarted, **options | change)
-        is_unchanged = restarted.jobs.get_schedule("s").next_run == before.next_run
-        assert is_unchanged == (not change)
-        assert run_due(restarted) == count
+        start, end = map(after, new)
+        create(restarted, every="1h", start=start, end=end, catch_up="all", overlap="allow")
+        assert [run_due(restarted), run_due(restarted)] == [len(hours), 0]
+        ticks = [int(each.headers[TICK_HEADER]) for each in restarted.queue("tick").peek()]
+        assert ticks == [after(each).timestamp() * 1000 for each in hours]
     finally:
         restarted.stop()
 
