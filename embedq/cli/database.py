@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from threading import Event
 from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 import click
 
 from embedq.access.location import Location, locate
 from embedq.cli.options import GlobalOptions
-from embedq.cli.output import Progress, note
+from embedq.cli.output import Progress, note, warn
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, QueueNotFound, WrongVersion
 from embedq.support.database_url import without_credentials
@@ -57,17 +59,31 @@ def redactor(common: GlobalOptions, source: RuleSource, *, strict: bool = False)
     return found.with_signatures(source)
 
 
-def output_redactor(
-    common: GlobalOptions, source: RuleSource, *, export: bool = False
-) -> Redactor:
+def output_redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     """Return the redactor for a command's output.
 
-    Programs read JSON and exports, so their data is redacted only on request: with --redact-data
-    or the `redact_args` setting.
+    A script may put JSON output again, so the command says if it has hidden any data in it.
     """
+    found = redactor(common, source, strict=True)
+    if common.json and not common.redact_data:
+        hidden = Event()
+        found.on_hidden = hidden.set
+        click.get_current_context().call_on_close(lambda: _report_hidden_data(hidden))
+    return found
+
+
+def _report_hidden_data(hidden: Event) -> None:
+    if (
+        hidden.is_set() and sys.exc_info()[0] is None
+    ):  # After an error, standard error must be JSON.
+        warn("note: this output has redacted data; pass --no-redact to get the stored data")
+
+
+def export_redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
+    """Return the redactor for an export, whose bodies must stay complete for an import."""
     from embedq.broker.redaction.redactor import ErrorRedactor  # noqa: PLC0415
 
-    found = redactor(common, source, strict=not (common.json or export))
+    found = redactor(common, source)
     if found.strict or common.no_redact:
         return found
     return ErrorRedactor(source.redaction_rules(), redact_setting(load_settings(common)))

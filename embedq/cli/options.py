@@ -59,13 +59,9 @@ json_option = _stored_option("--json", is_flag=True, help="Print JSON.")
 no_redact_option = _stored_option(
     "--no-redact", is_flag=True, help="Show the data as it is stored, including secrets."
 )
-#: Adds --no-redact and --redact-data, which `database.output_redactor` observes.
+#: Adds --no-redact, and accepts --redact-data from scripts for releases up to 0.10.0.
 redaction_options = combine(
-    _stored_option(
-        "--redact-data",
-        is_flag=True,
-        help="Also redact bodies, arguments and results with --json. Implied by redact_args.",
-    ),
+    _stored_option("--redact-data", is_flag=True, hidden=True),
     no_redact_option,
 )
 #: Adds --db and --json, and passes the GlobalOptions to the command as its first argument.

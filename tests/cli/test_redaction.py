@@ -102,15 +102,26 @@ def test_export_and_raw_bodies_are_unchanged(embedq, ids):
 
 
 @pytest.mark.parametrize("redact", [["4111-1111"], scrub])
-def test_json_keeps_the_data_unless_redaction_is_requested(embedq, redact):
+def test_json_hides_data_and_says_so(embedq, redact):
     paid, failed, _ = run_application(embedq.db, redact=redact)
     commands = [("peek", "pay"), ("dead", "show", "pay", failed), ("schedules", "list")]
     for command in [*commands, ("jobs", "show", paid), ("jobs", "list", "--state", "delayed")]:
-        assert embedq.json(*command) == embedq.json(*command, "--no-redact"), command
-        assert "4111-1111" in embedq.ok(*command, "--json"), command
+        hidden, stored = embedq(*command, "--json"), embedq(*command, "--json", "--no-redact")
+        assert "4111-1111" not in hidden.stdout, command
+        assert "--no-redact" in hidden.stderr, command
+        assert "4111-1111" in stored.stdout, command
+        assert not stored.stderr, command
         assert "4111-1111" not in embedq.ok(*command, "--json", "--redact-data"), command
+    assert embedq.error("jobs", "watch", failed)[1]["code"] == "job_failed"
     flags = ["--redact-data"] if callable(redact) else []
     assert embedq.json("jobs", "list", "--search", "4111-1111", *flags)["jobs"] == []
+
+
+def test_json_without_secrets_has_no_note(embedq):
+    with Broker(embedq.db, redact=["s3cret"]) as broker:
+        broker.queue("q").put({"a": 1.0}, headers={"b": "c"})
+    result = embedq("peek", "q", "--json")
+    assert (result.exit_code, result.stderr) == (0, "")
 
 
 def test_export_of_dead_letters_keeps_headers_without_redact_args(embedq):

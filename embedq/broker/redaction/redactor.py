@@ -11,7 +11,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 from urllib.parse import quote, quote_plus
 
 import msgspec
@@ -36,6 +36,7 @@ UNAVAILABLE: Final = (
 _SUBSTRING_CHARS: Final = 6
 _ABSENT: Final = object()
 _encode = msgspec.json.encode
+T = TypeVar("T")
 
 
 class RuleSource(Protocol):
@@ -87,6 +88,8 @@ class Redactor:
         lacks_function = "function" in found and isinstance(redact, Patterns | None)
         #: Whether all application data is hidden. Errors were redacted before they were stored.
         self.hides_all = self.strict and lacks_function
+        #: Called when a body, result, header or other text that is not an error has been changed.
+        self.on_hidden: Callable[[], object] | None = None
 
     def __bool__(self) -> bool:
         return bool(self._filters or self._names or self.hides_all)
@@ -96,6 +99,11 @@ class Redactor:
         for hide in self._filters:
             text = hide(text)
         return text
+
+    def _reported(self, original: object, shown: T) -> T:
+        if self.on_hidden is not None and shown != original:
+            self.on_hidden()
+        return shown
 
     def adding(self, redact: Redact) -> Redactor:
         """Return a redactor that also applies `redact`."""
@@ -134,11 +142,11 @@ class Redactor:
 
     def text(self, text: str) -> str:
         """Redact a text that was stored unchanged, such as a progress message or a key."""
-        return UNAVAILABLE if self.hides_all and text else self(text)
+        return self._reported(text, UNAVAILABLE if self.hides_all and text else self(text))
 
     def limit_key(self, key: str) -> str:
         """Redact a limit key without its call. Any key can be the value of a secret argument."""
-        return HIDDEN if key and self._names else self.text(key)
+        return self._reported(key, HIDDEN) if key and self._names else self.text(key)
 
     def error(self, error: ErrorInfo) -> ErrorInfo:
         """Redact the message and traceback of an error."""
@@ -150,10 +158,12 @@ class Redactor:
 
     def headers(self, headers: Mapping[str, str]) -> dict[str, str]:
         """Redact message headers."""
-        return {
+        original = without_credentials(headers)
+        shown = {
             self(name): HIDDEN if name.casefold() in self._names else self.text(value)
-            for name, value in without_credentials(headers).items()
+            for name, value in original.items()
         }
+        return self._reported(original, shown)
 
     def arguments(self, body: bytes) -> bytes:
         """Hide the secret arguments in a body or the start of one. Patterns are not applied."""
@@ -175,8 +185,9 @@ class Redactor:
 
     def body(self, body: bytes) -> bytes:
         """Redact a body or result. Valid JSON remains valid, and a call remains a call."""
-        if not self:
-            return body
+        return self._reported(body, self._body(body)) if self else body
+
+    def _body(self, body: bytes) -> bytes:
         hide = self.for_body(body)
         try:
             original = msgspec.json.decode(body)

@@ -157,8 +157,7 @@ def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: 
     """Show the reason, headers, attempts and body of a dead letter in QUEUE.
 
     Identify it by message ID or by its number, the NO column of `embedq dead list`. Secrets are
-    hidden, except with --raw or --no-redact. With --json, hiding those in the body needs
-    --redact-data.
+    hidden, except with --raw or --no-redact.
     """
     view = database.open_reader(common)
     letter = _find(_reader(view, queue), queue, id, group)

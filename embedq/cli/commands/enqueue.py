@@ -20,7 +20,7 @@ from embedq.cli import database, output
 from embedq.cli.csv_input import CsvReader
 from embedq.cli.formatting import pluralize
 from embedq.cli.line_input import Input, Line, too_long
-from embedq.cli.options import GlobalOptions, with_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.put_options import (
     CSV_OPTIONS,
     check_csv_options,
@@ -67,6 +67,7 @@ _parse_row = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 @click.option("--limit-key", metavar="KEY", help="The key for the job's per-key limits.")
 @click.option("--wait", is_flag=True, help="Wait for the result, like `embedq jobs watch ID`.")
 @message_options
+@no_redact_option
 @with_global_options
 def enqueue(
     common: GlobalOptions,

@@ -128,7 +128,7 @@ def export(
             f"note: retain is not set for {', '.join(names)}, so settled messages have no history",
             as_json=common.json,
         )
-    redact = database.output_redactor(common, view, export=True)
+    redact = database.export_redactor(common, view)
     on_terminal = path is None and is_terminal(sys.stdout)
     count = 0
 

@@ -90,7 +90,7 @@ def redrive(
     unchanged: dict[int, list[str]] = {}
 
     def action(backend: Backend, seqs: Sequence[int]) -> list[int]:
-        redactor = cache(lambda: database.output_redactor(common, backend.admin))
+        redactor = cache(lambda: database.redactor(common, backend.admin, strict=True))
 
         def hide(seq: int, names: list[str]) -> list[str]:
             job = backend.admin.job_get(seq)
