@@ -36,7 +36,7 @@ from tests.ipc.resending import CALL, CHUNK, Resender, definition
 # fmt: off
 READS = {
     "consumer_metrics", "dead_count", "dead_letter", "dead_page", "dead_rows", "deliveries",
-    "delivery_status", "feed_first_since", "feed_nth_after", "feed_part", "feed_survey",
+    "feed_first_since", "feed_nth_after", "feed_part", "feed_survey",
     "group_stats", "info", "job_backlog", "job_blockers", "job_child_results", "job_ended_waits",
     "job_first_seq", "job_get", "job_history", "job_journal", "job_list", "job_logs", "job_queues",
     "job_reopenable", "job_scan", "job_signatures", "job_stats", "job_step_error",

@@ -7,7 +7,6 @@ from embedq.broker.core import Progress, StoreOnlyTask
 from embedq.broker.dispositions import BY_ID, parse_disposition
 from embedq.broker.maintenance.expiry import set_expiry
 from embedq.broker.maintenance.purge import cancel_messages, purge_group, purge_queue
-from embedq.broker.monitoring import delivery_status as statuses
 from embedq.broker.producer_admin.base import AdminBase, non_idempotent, recorded
 from embedq.broker.settlement.settle import settle_by_seq
 from embedq.envelope.ids import SEQ_MAX
@@ -43,13 +42,6 @@ class MessageAdmin(AdminBase):
         """Return messages with seqs above `after`, in order, without leasing them."""
         self._engine.prefetched.settle_finished(self._queue(queue))
         return self._queue(queue).read(self._engine.store, after, limit)
-
-    def delivery_status(self, queue: str, seqs: list[int]) -> list[statuses.DeliveryStatus]:
-        """Return the attempts and last error of messages, for each group that received them."""
-        groups = {group.id: group.name for group in list(self._queue(queue).groups)}
-        with self._engine.prefetched.recalled(self._queue(queue), seqs):
-            rows = self._engine.reader.deliveries(seqs)
-        return list(statuses.summarize_deliveries(rows, groups))
 
     @non_idempotent
     def settle_by_id(
