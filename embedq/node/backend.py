@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import threading
@@ -29,6 +30,7 @@ from embedq.errors import (
 )
 from embedq.ipc import same_release
 from embedq.limits import Limits, queue_defaults_of, supported, unsupported_values
+from embedq.node.client import Client
 from embedq.node.host import Host
 from embedq.node.roles import Node, open_node
 from embedq.node.runtime import Runtime, django_test_directory
@@ -64,6 +66,8 @@ _MANY_BROKERS = 10
 #: The process and database of each open broker.
 _open_brokers: dict[object, tuple[int, str]] = {}
 _reported: set[tuple[int, str]] = set()
+#: By process and database: the number of open brokers that causes the next garbage collection.
+_collect_at: dict[tuple[int, str], int] = {}
 
 
 class Declaration(dict[str, object]):
@@ -138,6 +142,8 @@ class BackendHolder:
         self._pid = os.getpid()
         self._finalizer_pid = 0
         self._key = object()
+        #: Closes the open client if this holder is garbage collected.
+        self._finalizer: weakref.finalize[..., BackendHolder] | None = None
         on_fork(self)
 
     @property
@@ -358,7 +364,8 @@ class BackendHolder:
             self._closed_memory = self._refusal = None
             self._close_when_child_exits()
             if node.backend is not CURRENT_WORKER.backend:
-                self._warn_if_many_are_open()
+                self._close_when_collected(node)
+                self._check_open_brokers()
             return node
 
     def _open_node(self) -> Node:
@@ -370,22 +377,33 @@ class BackendHolder:
                 error.details["opening"] = True  # see `release_for`
             raise
 
-    def _warn_if_many_are_open(self) -> None:
-        """Detect a program that opens a broker for each call or rerun.
+    def _close_when_collected(self, node: Node) -> None:
+        if isinstance(node, Client) and self.runtime.closes_backends:
+            self._finalizer = weakref.finalize(
+                self, _on_collected, node, self.subscriptions, self._key, os.getpid()
+            )
+            self._finalizer.atexit = False
 
-        A finalizer cannot close such brokers, because deliveries and other processes can still
-        use the backend of a broker that has no references.
+    def _check_open_brokers(self) -> None:
+        """Collect the dropped brokers of a database if it has many, and warn if many remain.
+
+        A broker has reference cycles, and a large program can run out of descriptors before the
+        next automatic collection of its oldest objects.
         """
         if self.location.is_memory or not self.runtime.closes_backends:
             return
         database = _open_brokers[self._key] = os.getpid(), self.location.identity
         count = list(_open_brokers.values()).count(database)
+        if count >= _collect_at.get(database, _MANY_BROKERS) and gc.isenabled():
+            gc.collect()
+            count = list(_open_brokers.values()).count(database)
+            _collect_at[database] = _MANY_BROKERS * (count // _MANY_BROKERS + 1)
         if count >= _MANY_BROKERS and database not in _reported:
             _reported.add(database)
             logging.getLogger("embedq").warning(
                 "this process has opened %d brokers on %s and not stopped them, and each keeps "
-                "file descriptors and threads even without references; create one Broker at "
-                "module level, or use `with Broker(...)`",
+                "file descriptors and threads; create one Broker at module level, or use "
+                "`with Broker(...)`",
                 count,
                 self.location.name,
             )
@@ -454,6 +472,8 @@ class BackendHolder:
                 node, self.current = self.current, None
                 self._refusal = None
                 _open_brokers.pop(self._key, None)
+                if self._finalizer is not None:
+                    self._finalizer.detach()
                 self._stopped = self.runtime.closes_backends
                 if isinstance(node, Host):
                     self._closed_memory = node.memory
@@ -611,6 +631,11 @@ class EventSubscriptions:
         self._detachers: dict[int, Callable[[], None]] = {}
         self._events: Events | None = None
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is no subscription. This takes no lock."""
+        return not self._subscriptions
+
     def add(self, event: str, listener: Listener, queue: str | None) -> Callable[[], None]:
         """Subscribe `listener` and return a function that cancels the subscription."""
         check_listener(event, listener, queue)
@@ -645,6 +670,18 @@ class EventSubscriptions:
         if unsubscribe:
             for detach in detachers.values():
                 detach()
+
+
+def _on_collected(
+    client: Client, subscriptions: EventSubscriptions, key: object, pid: int
+) -> None:
+    """Close the client of a collected holder, unless it delivers events. Never blocks.
+
+    A host stays open, because other brokers may depend on it. A database has only one.
+    """
+    if pid == os.getpid() and client.host is None and subscriptions.is_empty:
+        _open_brokers.pop(key, None)
+        client.close_in_background()
 
 
 def _close_if_unused(reference: weakref.ref[BackendHolder]) -> None:

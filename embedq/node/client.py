@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import _thread
+import logging
 import os
+import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
@@ -32,6 +36,8 @@ if TYPE_CHECKING:
 #: Seconds for which a call waits for a host. A failover of PostgreSQL takes longer.
 _HOST_TIMEOUT_S: Final = 5.0
 _POSTGRES_HOST_TIMEOUT_S: Final = 30.0
+#: Seconds between the checks of whether the leases of an unreferenced broker have ended.
+_LEASE_POLL_S: Final = 1.0
 
 
 class _EndpointCheck:
@@ -307,6 +313,36 @@ class Client:
                 self._disconnect()
             elif self._failover is not None and self._failover.host is None:
                 self._failover.close()
+
+    def close_in_background(self) -> None:
+        """Close once the leases have ended. A finalizer can call this: it takes no lock."""
+
+        def start() -> None:
+            with suppress(RuntimeError):
+                threading.Thread(target=self._close_idle, name="embedq-close", daemon=True).start()
+
+        # `Thread.start` takes a lock that the interrupted code may hold, and waits for the thread.
+        with suppress(RuntimeError):  # The process is exiting, or cannot start a thread.
+            _thread.start_new_thread(start, ())
+
+    def _close_idle(self) -> None:
+        # Closing would release the messages that the application may still settle by their ids.
+        while self._has_unexpired_lease():
+            time.sleep(_LEASE_POLL_S)
+        if self.host is None:  # It may have taken over meanwhile.
+            try:
+                self.close()
+            except Exception:
+                logging.getLogger("embedq").exception("could not close an unreferenced broker")
+
+    def _has_unexpired_lease(self) -> bool:
+        now = self.backend.monotonic()
+        return any(
+            lease.deadline > now
+            for queue in list(self.backend.queues.values())
+            for group in queue.groups
+            for lease in group.leases.copy().values()
+        )
 
     @property
     def _host_key(self) -> tuple[int, str]:

@@ -1,12 +1,15 @@
 """Programs that run their declarations again, or create a broker for each call."""
 
+import gc
 import sys
 from contextlib import ExitStack
 
 import pytest
 
-from embedq import Broker, InvalidOption
+from embedq import Broker, EmbedqError, InvalidOption
 from embedq.node import backend
+from embedq.node.client import Client
+from tests.polling import wait_until
 
 DECORATORS = {"job": "@broker.job", "consumer": "@broker.queue('q').consumer"}
 CREATE = "broker = Broker(PATH)\n"
@@ -114,6 +117,62 @@ def test_other_brokers_are_not_counted(tmp_path, stack, caplog, monkeypatch, how
         if how == "stopped":
             broker.stop()
     assert caplog.messages == []
+
+
+@pytest.fixture
+def host(tmp_path):
+    with Broker(tmp_path / "q.db") as broker:
+        broker.wait_until_served()
+        yield broker
+
+
+@pytest.fixture
+def closing(monkeypatch):
+    """The clients whose closing has been requested."""
+    clients, original = [], Client.close_in_background
+
+    def close(client):
+        clients.append(client.backend)
+        original(client)
+
+    gc.collect()
+    monkeypatch.setattr(Client, "close_in_background", close)
+    return clients
+
+
+def is_connected(engine):
+    try:
+        engine.admin.queues()
+    except EmbedqError:
+        return False
+    return True
+
+
+def test_dropped_clients_are_closed(host, closing, caplog, monkeypatch):
+    monkeypatch.setattr(backend, "_MANY_BROKERS", 3)
+    for _ in range(3):
+        Broker(host.holder.path).queue("q").put(1)
+    assert len(closing) >= 2
+    wait_until(lambda: not any(map(is_connected, closing)))
+    assert caplog.messages == []
+
+
+def test_dead_letters_and_deliveries_keep_their_client_open(host, closing):
+    host.queue("q").put(1)
+    delivery = Broker(host.holder.path).queue("q").get(5)
+    dead = Broker(host.holder.path).queue("q").dead
+    gc.collect()
+    delivery.reject()
+    assert (len(dead), closing) == (1, [])
+
+
+def test_event_listener_keeps_its_client_open(host, closing, stack):
+    client = Broker(host.holder.path)
+    client.on("dead", print)
+    stack.callback(client.holder.node.close)
+    del client
+    gc.collect()
+    assert closing == []
 
 
 def test_consumer_of_a_broker_names_the_queue_method():

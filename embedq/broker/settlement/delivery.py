@@ -146,6 +146,7 @@ class Delivery(Generic[T]):
         "_backend",
         "_body",
         "_handler_token",
+        "_owner",
         "_type",
         "cancelled",
         "disposition",
@@ -161,6 +162,8 @@ class Delivery(Generic[T]):
     #: Set for a job: a weak reference to its `Invocation`. It is not a public API.
     invocation: Callable[[], Any]
     #: Set on entry to a `with` block.
+    #: Keeps the broker of a pulled message from being garbage collected and closed.
+    _owner: object
     _handler_token: Token[tuple[str, str] | None] | None
 
     def __init__(
