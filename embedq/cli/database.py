@@ -55,7 +55,7 @@ def redactor(common: GlobalOptions, source: RuleSource, *, strict: bool = False)
     if common.no_redact:
         return Redactor()
     rules, redact = source.redaction_rules(), redact_setting(settings)
-    found = Redactor(rules, redact, settings.redact_args, strict=strict or common.redact_data)
+    found = Redactor(rules, redact, settings.redact_args, strict=strict)
     return found.with_signatures(source)
 
 
@@ -65,7 +65,7 @@ def output_redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     A script may put JSON output again, so the command says if it has hidden any data in it.
     """
     found = redactor(common, source, strict=True)
-    if common.json and not common.redact_data:
+    if common.json:
         hidden = Event()
         found.on_hidden = hidden.set
         click.get_current_context().call_on_close(lambda: _report_hidden_data(hidden))
@@ -73,9 +73,8 @@ def output_redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
 
 
 def _report_hidden_data(hidden: Event) -> None:
-    if (
-        hidden.is_set() and sys.exc_info()[0] is None
-    ):  # After an error, standard error must be JSON.
+    has_failed = sys.exc_info()[0] is not None  # Standard error must then be JSON.
+    if hidden.is_set() and not has_failed:
         warn("note: this output has redacted data; pass --no-redact to get the stored data")
 
 

@@ -15,12 +15,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(slots=True)
 class GlobalOptions:
-    """The values of --db, --json, --no-redact and --redact-data."""
+    """The values of --db, --json and --no-redact."""
 
     db: str | None = None
     json: bool = False
     no_redact: bool = False
-    redact_data: bool = False
     #: The broker arguments of a Django project. They take precedence over the environment.
     settings: Mapping[str, object] = field(default_factory=dict)
 
@@ -58,11 +57,6 @@ json_option = _stored_option("--json", is_flag=True, help="Print JSON.")
 #: Adds --no-redact, which `database.redactor` observes.
 no_redact_option = _stored_option(
     "--no-redact", is_flag=True, help="Show the data as it is stored, including secrets."
-)
-#: Adds --no-redact, and accepts --redact-data from scripts for releases up to 0.10.0.
-redaction_options = combine(
-    _stored_option("--redact-data", is_flag=True, hidden=True),
-    no_redact_option,
 )
 #: Adds --db and --json, and passes the GlobalOptions to the command as its first argument.
 with_global_options = combine(db_option, json_option, pass_global_options)

@@ -104,5 +104,6 @@ def test_control_characters_in_a_key_are_escaped(embedq):
 def test_keys_are_redacted(embedq, rule):
     with Broker(embedq.db, **rule) as broker, busy_quota(broker, "sk_secret"):
         assert lines(embedq.ok("quotas", "show", "vendor"))[-1].startswith("[hidden] ")
-        assert "sk_secret" not in embedq.ok("quotas", "show", "vendor", "--json", "--redact-data")
+        assert "sk_secret" not in embedq("quotas", "show", "vendor", "--json").stdout
+        assert "[hidden]" in embedq("quotas", "show", "vendor", "--json").stdout
         assert "sk_secret" in embedq.ok("quotas", "show", "vendor", "--no-redact")

@@ -111,10 +111,11 @@ def test_json_hides_data_and_says_so(embedq, redact):
         assert "--no-redact" in hidden.stderr, command
         assert "4111-1111" in stored.stdout, command
         assert not stored.stderr, command
-        assert "4111-1111" not in embedq.ok(*command, "--json", "--redact-data"), command
     assert embedq.error("jobs", "watch", failed)[1]["code"] == "job_failed"
-    flags = ["--redact-data"] if callable(redact) else []
-    assert embedq.json("jobs", "list", "--search", "4111-1111", *flags)["jobs"] == []
+    found = embedq("jobs", "list", "--search", "4111-1111", "--json")
+    assert "4111-1111" not in found.stdout
+    # A search cannot apply a function that the command lacks, so only the output is hidden.
+    assert len(json.loads(found.stdout)["jobs"]) == (3 if callable(redact) else 0)
 
 
 def test_json_without_secrets_has_no_note(embedq):

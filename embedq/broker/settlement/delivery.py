@@ -161,9 +161,9 @@ class Delivery(Generic[T]):
 
     #: Set for a job: a weak reference to its `Invocation`. It is not a public API.
     invocation: Callable[[], Any]
-    #: Set on entry to a `with` block.
     #: Keeps the broker of a pulled message from being garbage collected and closed.
     _owner: object
+    #: Set on entry to a `with` block.
     _handler_token: Token[tuple[str, str] | None] | None
 
     def __init__(

@@ -22,7 +22,7 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, combine, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, combine, no_redact_option, with_global_options
 from embedq.cli.output import confirm
 from embedq.cli.values import parse_identifier, parse_period
 from embedq.envelope.lifecycle import Reason
@@ -77,7 +77,7 @@ def _reader(view: View, queue: str) -> DeadLetterReader:
     help="Maximum number of dead letters.",
 )
 @click.option("--after", metavar="ID|NO", default="0", help="Start after this dead letter.")
-@redaction_options
+@no_redact_option
 @with_global_options
 def list_letters(
     common: GlobalOptions, /, queue: str | None, limit: int, after: str, **filters: str | None
@@ -151,7 +151,7 @@ def _last_error(letter: DeadLetter) -> str:
 @click.argument("id", metavar="ID|NO")
 @click.option("--group", help="Select the dead letter of this consumer group.")
 @click.option("--raw", is_flag=True, help="Write only the body, unchanged.")
-@redaction_options
+@no_redact_option
 @with_global_options
 def show(common: GlobalOptions, queue: str, id: str, group: str | None, *, raw: bool) -> None:
     """Show the reason, headers, attempts and body of a dead letter in QUEUE.

@@ -18,7 +18,7 @@ from embedq.broker.jobs.waiting import WATCH_MAX_S
 from embedq.cli import database, output
 from embedq.cli.commands.jobs import children_text, progress_text, result_text
 from embedq.cli.job_filters import full_id
-from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.errors import InvalidPayload
 from embedq.jobs.batches.batch_results import shown_job
 from embedq.jobs.handle import existing, job_seq
@@ -43,7 +43,7 @@ class _Reading(NamedTuple):
 
 @click.command()
 @click.argument("job_id", metavar="ID")
-@redaction_options
+@no_redact_option
 @with_global_options
 def watch(common: GlobalOptions, job_id: str) -> None:
     """Wait for a job to finish, and print its result as JSON.

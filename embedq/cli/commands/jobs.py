@@ -36,7 +36,6 @@ from embedq.cli.options import (
     GlobalOptions,
     no_redact_option,
     parse_seconds,
-    redaction_options,
     with_global_options,
 )
 from embedq.jobs.batches.batch_results import shown_job
@@ -70,7 +69,7 @@ _ERROR_CHARS: Final = 500
     metavar="DURATION",
     help="Stop searching after this time, and print where to continue. Default: no limit.",
 )
-@redaction_options
+@no_redact_option
 @with_global_options
 def list_jobs(
     common: GlobalOptions,
@@ -147,7 +146,7 @@ def count(common: GlobalOptions, /, **filters: Any) -> None:  # noqa: ANN401
 
 @click.command()
 @click.argument("job_id", metavar="ID")
-@redaction_options
+@no_redact_option
 @with_global_options
 def show(common: GlobalOptions, job_id: str) -> None:
     """Show a job's arguments, why it is waiting, its timeline, log, and result or errors.

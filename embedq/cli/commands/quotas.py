@@ -15,7 +15,7 @@ from embedq.broker.limits.options import check_quota_fields
 from embedq.broker.limits.quota_status import QuotaKeyStatus, QuotaQuery, QuotaStatus
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, fields, number, table, timestamp
-from embedq.cli.options import GlobalOptions, parse_seconds, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, parse_seconds, with_global_options
 from embedq.clock import to_ms
 from embedq.errors import InvalidOption, invalid_value
 from embedq.support.printable import escape_controls
@@ -65,7 +65,7 @@ def list_quotas(common: GlobalOptions) -> None:
 @click.command()
 @click.argument("name")
 @_key_option
-@redaction_options
+@no_redact_option
 @with_global_options
 def show(common: GlobalOptions, name: str, key: str | None) -> None:
     """Show quota NAME and its 20 busiest keys. "(set)" marks a value that was set at run time."""

@@ -14,7 +14,7 @@ from embedq.broker.jobs.bounds import make_bounds, make_period
 from embedq.cli import database, output
 from embedq.cli.commands.enqueue import QUEUE_HELP
 from embedq.cli.formatting import ABSENT, table, timestamp
-from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.values import parse_time
 from embedq.clock import from_ms
 from embedq.errors import InvalidOption, short_repr
@@ -35,7 +35,7 @@ _TIME_HELP: Final = (
 
 
 @click.command("list")
-@redaction_options
+@no_redact_option
 @with_global_options
 def list_schedules(common: GlobalOptions) -> None:
     """List the schedules with their next run and the outcome of their last one, in UTC.

@@ -21,7 +21,7 @@ from embedq.cli.formatting import (
     timestamp,
     truncate,
 )
-from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.cli.values import parse_identifier
 from embedq.message import ErrorInfo
 from embedq.support.printable import escape_controls
@@ -47,7 +47,7 @@ _DeadCounts = dict[tuple[str, str], int]
 )
 @click.option("--after", metavar="ID|NO", help="Show only messages put after this one.")
 @click.option("--full", is_flag=True, help="Do not truncate bodies and errors.")
-@redaction_options
+@no_redact_option
 @with_global_options
 def peek(common: GlobalOptions, queue: str, count: int, after: str | None, *, full: bool) -> None:
     """Print the messages of QUEUE in put order, without consuming them.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from embedq.app.streams import check_stream_name
 from embedq.cli import database, output
 from embedq.cli.formatting import ABSENT, age, number, table, timestamp
-from embedq.cli.options import GlobalOptions, redaction_options, with_global_options
+from embedq.cli.options import GlobalOptions, no_redact_option, with_global_options
 from embedq.clock import to_ms
 from embedq.support.printable import escape_controls
 
@@ -22,7 +22,7 @@ _COLUMNS = ("NAME", "STATE", "WORKER", "BATCH", "BATCH AT", "ROWS/S", "LAG", "ST
 
 
 @click.command("list")
-@redaction_options
+@no_redact_option
 @with_global_options
 def list_streams(common: GlobalOptions) -> None:
     """List the supervised streams with their last batch, in UTC, and their last error.
