@@ -15,7 +15,7 @@ from embedq.payload import JSON
 
 if TYPE_CHECKING:
     from embedq.broker.backend import Backend
-    from embedq.message import Receipt
+    from embedq.message import Draft, Receipt
 
 
 class NamedProducer:
@@ -23,17 +23,26 @@ class NamedProducer:
 
     def __init__(self, backend: Backend, name: str, queue: str | None = None) -> None:
         self._backend = backend
-        self._name = name
+        self._priority = backend.producer_admin.job_priority(name)
         self.queue = backend.declare(queue or find_job_queue(backend, name), {})
         backend.producer_admin.job_register(self.queue.name)
 
     def put(self, bodies: Sequence[bytes], options: Any) -> list[Receipt]:  # noqa: ANN401
         """Commit calls. A full queue is an error, because there may be no worker."""
-        backend, window = self._backend, self.queue.policy.dedup_window_ms
-        if "priority" not in options:
-            options = {**options, "priority": backend.producer_admin.job_priority(self._name)}
-        template = make_draft(JSON, b"", backend.now_ms(), window, options)
-        return backend.put_drafts(self.queue, [replace(template, body=x) for x in bodies], 0.0)
+        template = self._template(options)
+        drafts = [replace(template, body=body) for body in bodies]
+        return self._backend.put_drafts(self.queue, drafts, 0.0)
+
+    def put_each(self, bodies: Sequence[bytes], options: Sequence[Any]) -> list[Receipt]:
+        """Like `put`, but each call has its own options."""
+        pairs = zip(bodies, options, strict=True)
+        drafts = [replace(self._template(each), body=body) for body, each in pairs]
+        return self._backend.put_drafts(self.queue, drafts, 0.0)
+
+    def _template(self, options: Any) -> Draft:  # noqa: ANN401
+        now, window = self._backend.now_ms(), self.queue.policy.dedup_window_ms
+        with_priority: Any = {"priority": self._priority, **options}
+        return make_draft(JSON, b"", now, window, with_priority)
 
 
 def call_options(name: str, options: Mapping[str, Any]) -> dict[str, Any]:

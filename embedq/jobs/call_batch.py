@@ -67,6 +67,7 @@ class CallBatch:
                 f"{method} accepts at most {limits.batch_messages} calls "
                 f"and {limits.batch_bytes} bytes",
                 hint="split the calls into several batches; each batch is one transaction",
+                limit="batch_messages" if len(found) > limits.batch_messages else "batch_bytes",
             )
         options = list(map(_options, found))
         if any(map(_context, found)):  # calls with the same options and context share a draft

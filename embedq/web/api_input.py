@@ -45,10 +45,9 @@ class Problem(HTTPException):
         self.field = field
 
 
-class NewJob(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of `POST /jobs`. The fields after `kwargs` are options of `Job.using`."""
+class NewCall(msgspec.Struct, forbid_unknown_fields=True):
+    """A call in a request. The fields after `kwargs` are options of `Job.using`."""
 
-    job: str
     args: list[msgspec.Raw] | None = None
     kwargs: dict[str, msgspec.Raw] | list[msgspec.Raw] | None = None
     delay: float | str | None = None
@@ -70,7 +69,7 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
             raise Problem(422, detail, "kwargs")
         return self.args or [], kwargs
 
-    def options(self, key: str | None) -> dict[str, Any]:
+    def options(self, job: str, key: str | None) -> dict[str, Any]:
         """Return the options of `Job.using` for a request with the Idempotency-Key `key`."""
         if isinstance(self.headers, tuple):
             self.headers = None
@@ -87,16 +86,15 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
             check_key(options[name], name)
         if self.dedup_key is not None:
             # A queue's dedup keys are shared with jobs that the caller must not read or suppress.
-            options["dedup_key"] = key_digest(self.job, f"dedup {self.dedup_key}")
+            options["dedup_key"] = key_digest(job, f"dedup {self.dedup_key}")
         if key is not None:
             if self.unique_key or self.dedup_key:  # A call that they skip would not record `key`.
                 detail = "use only one of Idempotency-Key, unique_key and dedup_key"
                 raise Problem(422, detail, IDEMPOTENCY_KEY)
             # The control character separates it from the unique keys of the application.
-            options["dedup_key"] = key_digest(self.job, f"\0{check_key(key, IDEMPOTENCY_KEY)}")
+            options["dedup_key"] = key_digest(job, f"\0{check_key(key, IDEMPOTENCY_KEY)}")
             self.args, self.kwargs = self.arguments()  # All forms of empty ones have one digest.
-            content = msgspec.json.decode(msgspec.json.encode(self))
-            digest = key_digest(self.job, msgspec.json.encode(content, order="sorted").decode())
+            digest = _content_digest(job, self)
             options["headers"] = {**options.get("headers", {}), REQUEST_HEADER: digest}
         return options
 
@@ -105,6 +103,35 @@ class NewJob(msgspec.Struct, forbid_unknown_fields=True):
         if (at := self.at) is None:
             return self.delay is not None and parse_duration(self.delay, "delay") > 0
         return (at.timestamp() if isinstance(at, datetime) else at) > SystemClock().time()
+
+
+class NewJob(NewCall, kw_only=True):
+    """The body of `POST /jobs`."""
+
+    job: str
+
+
+class NewCalls(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /calls`."""
+
+    job: str
+    calls: list[NewCall]
+
+    def keys(self, key: str | None) -> list[str | None]:
+        """Return a key for each call of a request with the Idempotency-Key `key`.
+
+        The keys depend on all calls. Otherwise, a reused key would store only a part of them.
+        """
+        if key is None:
+            return [None] * len(self.calls)
+        digest = _content_digest(self.job, [check_key(key, IDEMPOTENCY_KEY), self.calls])
+        return [f"{digest} {position}" for position in range(len(self.calls))]
+
+
+def _content_digest(job: str, value: object) -> str:
+    """Return a digest that ignores white space and the order of keys."""
+    content = msgspec.json.decode(msgspec.json.encode(value))
+    return key_digest(job, msgspec.json.encode(content, order="sorted").decode())
 
 
 class Cancellation(msgspec.Struct, forbid_unknown_fields=True):

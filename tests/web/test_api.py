@@ -29,7 +29,7 @@ from embedq.cli.put_options import CSV_OPTIONS
 from embedq.errors import InvalidOption
 from embedq.node.named_calls import find_job_queue
 from embedq.web.api import ROUTES
-from embedq.web.api_input import Cancellation, NewJob
+from embedq.web.api_input import Cancellation, NewCall, NewCalls, NewJob
 from embedq.web.application import ACTIONS, PAGES
 from embedq.web.root_path import with_root_path
 from tests.polling import wait_until
@@ -257,7 +257,7 @@ def test_call_skips_the_former_queue_that_a_moved_job_still_consumes(broker, api
 def test_options_are_those_of_the_command(broker, api):
     others = {"name", "arguments", "queue", "csv", "encoding", "wait", *CSV_OPTIONS}
     options = {each.name for each in enqueue_command.params} - others
-    assert options - set(GlobalOptions.__annotations__) == set(NewJob.__struct_fields__[3:])
+    assert options - set(GlobalOptions.__annotations__) == set(NewCall.__struct_fields__[2:])
     given = {"delay": "1h", "ttl": 7200, "priority": 3, "ordering_key": "o", "limit_key": "k"}
     created = api.enqueue("shop.approve", max_attempts="endless", headers={"a": "b"}, **given)
     [message] = broker.queue("shop.approve").peek()
@@ -789,6 +789,6 @@ def test_openapi_document_matches_the_routes_and_bodies():
         described += [(pattern, (key.upper(), x["operationId"])) for key, x in methods.items()]
     assert described == [*ROUTES.items()]
     schemas = document["components"]["schemas"]
-    for body in (NewJob, Cancellation):
+    for body in (NewJob, NewCall, NewCalls, Cancellation):
         assert tuple(schemas[body.__name__]["properties"]) == body.__struct_fields__
     assert tuple(schemas["Status"]["properties"]["state"]["enum"]) == STATES

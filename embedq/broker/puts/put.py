@@ -490,6 +490,7 @@ def check_fits(queue: QueueState, count: int) -> None:
         raise QueueFull(
             f"queue {queue.name!r}: a batch of {count} messages exceeds max_length={max_length}",
             hint="split the batch, or increase max_length",
+            limit="max_length",
         )
 
 
