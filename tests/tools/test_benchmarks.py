@@ -97,6 +97,18 @@ def test_cases_inherit_the_python_path_after_the_checkout(tmp_path, monkeypatch)
         ("producer_processes", "^enqueue, 4 processes$", "enqueue, 4 processes"),
         ("clients", "^get . put", "get + put + ack"),
         ("http_api", "in a client", "client's POST /jobs"),
+        ("interfaces", "input_rows, 700", "enqueue rows, HTTP, 700, ms"),
+        *(
+            ("interfaces", f"{subject}, 700", f"{row}, command, 700, ms")
+            for subject, row in [
+                ("batches", "watch"),
+                ("quotas", "quota status"),
+                ("workflows", "signal"),
+                ("failures", "redrive a batch"),
+                ("snoozes", "wake all"),
+                ("streams", "list streams"),
+            ]
+        ),
         ("watch", "idle", "idle watchers, % of the host's core"),
         ("watch", "change", "progress to a client's watcher, p50 ms"),
     ],

@@ -21,8 +21,8 @@ from time import perf_counter
 from urllib.parse import urlsplit
 
 import embedq
-from benchmarks.measure import TIMEOUT_S, Case, Run
-from embedq import Broker, JobFailed, Reject
+from benchmarks.measure import TIMEOUT_S, Case, Run, wait_until
+from embedq import Broker, JobFailed, Reject, Snooze
 
 TOKEN = "benchmark-token-of-the-dashboard"  # noqa: S105
 API_TOKEN = "benchmark-token-of-the-api"  # noqa: S105
@@ -185,6 +185,51 @@ def failures(bench: Interfaces) -> None:
     bench.time("redrive a batch, command", partial(bench.command, "jobs", "redrive", batch.id), 1)
 
 
+def snoozes(bench: Interfaces) -> None:
+    """List and wake jobs that have raised `Snooze`."""
+    broker = bench.broker
+
+    @broker.job(name="poll")
+    def poll(number: int) -> None:
+        raise Snooze(3600 + number)
+
+    broker.start()
+    handles = broker.jobs.enqueue_many(poll.call(number) for number in range(bench.size))
+    queue = broker.queue("poll")
+
+    def pause_when_snoozed() -> None:
+        queue.resume()
+        wait_until(lambda: broker.jobs.counts(name="poll")["delayed"] == bench.size)
+        queue.pause()
+
+    pause_when_snoozed()
+    delayed = partial(broker.jobs.list, state="delayed")
+    command = ["jobs", "list", "--state=delayed"]
+    bench.compare("snoozed jobs", delayed, command, "/jobs?state=delayed")
+    bench.time("wake all, Python", partial(broker.jobs.run_now, [x.id for x in handles]), 1)
+    pause_when_snoozed()
+    command = ["jobs", "run-now", "--name=poll"]
+    bench.time("wake all, command", partial(bench.command, *command), 1)
+
+
+def streams(bench: Interfaces) -> None:
+    """List and pause a hundredth as many streams. None starts, so that no JVM is measured."""
+    broker = bench.broker
+
+    def no_session() -> None:
+        raise RuntimeError("the benchmark has no Spark session")
+
+    for number in range(max(1, bench.size // 100)):
+        broker.stream(spark=no_session, name=f"totals-{number}")(lambda _: None)
+    broker.start()
+    wait_until(lambda: all(each.failures for each in broker.streams.list()))
+    bench.compare("list streams", broker.streams.list, ["streams", "list"], "/api/v1/streams")
+    bench.time("pause a stream, Python", partial(broker.streams.pause, "totals-0"))
+    bench.time("pause a stream, command", partial(bench.command, "streams", "pause", "totals-0"))
+    url = "/api/v1/streams/totals-0/pause"
+    bench.time("pause a stream, HTTP", partial(bench.request, url, {}))
+
+
 def input_rows(bench: Interfaces) -> None:
     """Enqueue one call for each row of a table."""
     broker = bench.broker
@@ -198,9 +243,8 @@ def input_rows(bench: Interfaces) -> None:
     with (bench.run.folder / "rows.csv").open("w", newline="", encoding="utf-8") as file:
         csv.writer(file).writerows([("account", "amount", "day"), *rows])
 
-    def post_each() -> None:
-        for row in rows:
-            bench.request("/api/v1/jobs", {"job": "book", "args": row})
+    def post() -> None:
+        bench.request("/api/v1/calls", {"job": "book", "calls": [{"args": row} for row in rows]})
 
     command = [
         "jobs",
@@ -214,7 +258,9 @@ def input_rows(bench: Interfaces) -> None:
         "enqueue rows, Python", lambda: broker.jobs.enqueue_many(book.call(*r) for r in rows)
     )
     bench.time("enqueue rows, command", partial(bench.command, *command))
-    bench.time("enqueue rows, HTTP", post_each, 1)
+    bench.time("enqueue rows, HTTP", post)
+    one_row = {"job": "book", "args": rows[0]}
+    bench.time("enqueue one row, HTTP", partial(bench.request, "/api/v1/jobs", one_row), 100)
 
 
 def measure(operations: Callable[[Interfaces], None], label: str, run: Run) -> dict[str, float]:
@@ -234,7 +280,7 @@ def measure(operations: Callable[[Interfaces], None], label: str, run: Run) -> d
 
 CASES: dict[str, Case] = {
     f"{operations.__name__}, {label}": partial(measure, operations, label)
-    for operations in (batches, quotas, workflows, failures, input_rows)
+    for operations in (batches, quotas, workflows, failures, snoozes, streams, input_rows)
     for label in SIZES
 }
 RATIOS: list[tuple[str, str]] = []
