@@ -167,6 +167,18 @@ def test_worker_keeps_a_policy_with_a_class_that_it_cannot_import(option):
     assert list(map(used.gives_up, errors)) == [is_final, is_final, not is_final]
 
 
+DeclinedError, BusyError = define_error(), define_error()
+
+
+def test_worker_distinguishes_the_error_classes_of_one_factory():
+    policy = RetryPolicy(3, give_up_on=DeclinedError)
+    described = describe_queue_retry(SimpleNamespace(queue_retry=lambda: policy))
+    spec = SimpleNamespace(queue="q", queue_retry=lambda: None)
+    use_queue_retry(spec, described)
+    gives_up = spec.queue_retry().gives_up
+    assert (gives_up(DeclinedError()), gives_up(BusyError())) == (True, False)
+
+
 def test_delivery_has_the_policy_of_another_queue_object(broker):
     earlier = broker.queue("q")
     broker.queue("q", retry=FATAL)
