@@ -14,7 +14,10 @@ _split: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw])
 
 def _attributes(value: object) -> object:
     """Return the fields of a model, or the text that is the JSON of a value such as a URL."""
-    return vars(value) if hasattr(value, "model_fields_set") else str(value)
+    try:
+        return vars(value) if hasattr(value, "model_fields_set") else str(value)
+    except Exception:  # noqa: BLE001  # application code; the other fields identify the item
+        return None
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_attributes).encode

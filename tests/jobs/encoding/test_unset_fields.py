@@ -18,6 +18,7 @@ from pydantic import (
     ConfigDict,
     Field,
     HttpUrl,
+    PlainSerializer,
     RootModel,
     SerializeAsAny,
     create_model,
@@ -253,6 +254,28 @@ def test_url_identifies_the_items_that_a_validator_renumbers():
     album = RootModel[Annotated[list[photo], AfterValidator(renumber)]]
     received = decode(*encode(sent), album).root
     assert ["caption" in each.model_fields_set for each in received] == [False, True]
+
+
+def test_item_can_have_a_value_that_cannot_be_formatted():
+    class Customer:
+        def __init__(self, number):
+            self.number = number
+
+        def __eq__(self, other):
+            return self.number == other.number
+
+        __hash__ = None
+
+        def __str__(self):
+            raise RuntimeError("the name is not loaded")
+
+    load = AfterValidator(lambda value: Customer(value) if type(value) is int else value)
+    customer = Annotated[Any, load, PlainSerializer(lambda value: value.number)]
+    line = create_model("Line", customer=(customer, ...), number=(int, ...), note=(str, ""))
+    sent = [line(customer=1, number=2), line(customer=2, number=1, note="")]
+    ordered = AfterValidator(lambda lines: sorted(lines, key=lambda each: each.number))
+    received = decode(*encode(sent), RootModel[Annotated[list[line], ordered]]).root
+    assert ["note" in each.model_fields_set for each in received] == [True, False]
 
 
 def test_post_init_can_sort_a_list_and_a_dict():
