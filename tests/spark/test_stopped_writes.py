@@ -70,6 +70,21 @@ def test_stopped_call_begins_no_swap(spark, tmp_path):
         assert in_call(spark, tmp_path, call)
 
 
+def test_stopped_call_finishes_a_swap_that_begins_with_a_drop(spark, tmp_path):
+    def call(stop):
+        spark.sql("DROP TABLE IF EXISTS old")
+        stop()
+        spark.sql("ALTER TABLE live RENAME TO old")
+        spark.sql("ALTER TABLE staging RENAME TO live")
+        return is_refused(spark.sql, "TRUNCATE TABLE live")
+
+    with database(spark):
+        for name in ("old", "live", "staging"):
+            spark.sql(f"CREATE TABLE {name} (id long) USING parquet")
+        assert in_call(spark, tmp_path, call)
+        assert {row.tableName for row in spark.sql("SHOW TABLES").collect()} == {"old", "live"}
+
+
 def test_write_is_refused_if_its_mode_cannot_be_read(spark, tmp_path, table, monkeypatch):
     from py4j.protocol import Py4JError
 

@@ -62,6 +62,9 @@ class WriteFence:
         #: Whether the call has renamed a table before its stop. It can then be in the middle of a
         #: swap, which must finish, because a table would otherwise be missing.
         self._has_begun_swap = False
+        #: The keys of the tables that the call has renamed to a dropped name after its stop. The
+        #: value is the monotonic time until which it may rename another table to that key.
+        self._vacated: dict[str, float] = {}
         #: The table of each result of `writeTo()`, by its id in the JVM.
         self._writer_tables: dict[str, Name] = {}
 
@@ -183,8 +186,12 @@ class WriteFence:
 
     def _may_rename_table(self, session: SparkSession, table: Name, new_name: Name) -> bool:
         """Return whether a rename refills a dropped table, or moves none of another attempt."""
-        if new_name and self._may_refill([_table_key(session, new_name)]):
-            return True
+        if new_name:
+            key, now = _table_key(session, new_name), SystemClock.monotonic()
+            if self._may_refill([key]) or now < self._vacated.get(key, -inf):
+                if table:  # this can be the first half of a swap, which keeps the old table
+                    self._vacated[_table_key(session, table)] = now + _REFILL_S
+                return True
         return bool(table) and self._may_drop_table(session, table)
 
     def _may_drop_table(self, session: SparkSession, table: Name) -> bool:
