@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from threading import Event
 from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 import click
 
 from embedq.access.location import Location, locate
 from embedq.cli.options import GlobalOptions
-from embedq.cli.output import Progress, note
+from embedq.cli.output import Progress, note, warn
 from embedq.clock import Clock, SystemClock
 from embedq.errors import InvalidOption, QueueNotFound, WrongVersion
 from embedq.support.database_url import without_credentials
@@ -53,21 +55,34 @@ def redactor(common: GlobalOptions, source: RuleSource, *, strict: bool = False)
     if common.no_redact:
         return Redactor()
     rules, redact = source.redaction_rules(), redact_setting(settings)
-    found = Redactor(rules, redact, settings.redact_args, strict=strict or common.redact_data)
+    found = Redactor(rules, redact, settings.redact_args, strict=strict)
     return found.with_signatures(source)
 
 
-def output_redactor(
-    common: GlobalOptions, source: RuleSource, *, export: bool = False
-) -> Redactor:
+def output_redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
     """Return the redactor for a command's output.
 
-    Programs read JSON and exports, so their data is redacted only on request: with --redact-data
-    or the `redact_args` setting.
+    A script may put JSON output again, so the command says if it has hidden any data in it.
     """
+    found = redactor(common, source, strict=True)
+    if common.json:
+        hidden = Event()
+        found.on_hidden = hidden.set
+        click.get_current_context().call_on_close(lambda: _report_hidden_data(hidden))
+    return found
+
+
+def _report_hidden_data(hidden: Event) -> None:
+    has_failed = sys.exc_info()[0] is not None  # Standard error must then be JSON.
+    if hidden.is_set() and not has_failed:
+        warn("note: this output has redacted data; pass --no-redact to get the stored data")
+
+
+def export_redactor(common: GlobalOptions, source: RuleSource) -> Redactor:
+    """Return the redactor for an export, whose bodies must stay complete for an import."""
     from embedq.broker.redaction.redactor import ErrorRedactor  # noqa: PLC0415
 
-    found = redactor(common, source, strict=not (common.json or export))
+    found = redactor(common, source)
     if found.strict or common.no_redact:
         return found
     return ErrorRedactor(source.redaction_rules(), redact_setting(load_settings(common)))
