@@ -52,6 +52,13 @@ def _is_pytest_django() -> bool:
     return bool(os.environ.get("DJANGO_SETTINGS_MODULE") or getattr(settings, "configured", False))
 
 
+def is_django_command() -> bool:
+    """Return whether `sys.argv` is for Django. Another program can also import that package."""
+    # `manage.py` can start a broker before it passes the arguments on.
+    is_manage_py = sys.argv[0].endswith("manage.py") and "DJANGO_SETTINGS_MODULE" in os.environ
+    return is_manage_py or management_command() is not None
+
+
 def management_command() -> object:
     """Return the command that Django is executing. `sys.argv` can be that of another program."""
     management = imported_module("django.core.management")
