@@ -234,11 +234,37 @@ def test_backoff_returns_the_slot(app):
         handle.result(TIMEOUT_S)
 
 
-def test_step_that_blocks_the_loop_is_reported(app, caplog):
-    async def by_blocking_step(contest):
-        async with during_a_wait(contest):
-            step("blocking", contest.note)
+async def by_blocking_step(contest):
+    async with during_a_wait(contest):
+        step("blocking", contest.note)
 
+
+def test_step_that_blocks_the_loop_does_not_exceed_the_limit_of_its_key(app):
+    contest = Contest(app, "key", by_blocking_step)
+    with app:
+        contest.start()
+        contest.may_resume.set()
+        wait_until(lambda: contest.waiter.status().finished)
+        contest.may_finish.set()
+        contest.later.result(TIMEOUT_S)
+        assert "embedq.astep" in contest.waiter.status().error.message
+    assert contest.events == ["waiter", "holder", "finished", "later"]
+
+
+def test_step_that_blocks_the_loop_takes_a_free_slot_of_its_key(app):
+    @app.job(**LIMITS["key"])
+    async def job():
+        stop = asyncio.create_task(await_for("stop"))
+        await until(lambda: reported(app) == ["returned"])
+        slots = step("blocking", reported, app)
+        stop.cancel()
+        return slots
+
+    with app:
+        assert job.enqueue().result(TIMEOUT_S) == []
+
+
+def test_step_that_blocks_the_loop_is_reported(app, caplog):
     contest = Contest(app, "pool", by_blocking_step)
     with app:
         contest.start()
