@@ -284,12 +284,31 @@ def timers(task: Task[Any]) -> list[Timer]:
         if _module(frame) == _TASKS:
             name = "h" if frame.f_code.co_name == "sleep" else "timeout_handle"
             found.append(frame.f_locals.get(name))
-        # A coroutine in an `async with` block refers to its object, or to a method of that.
-        for each in gc.get_referents(coroutine):
-            owner = each.__self__ if type(each) is MethodType else each
-            if type(owner) is asyncio.Timeout and re.search("active|expiring", repr(owner)):
-                found.append(owner)
+        found += _entered_timeouts(coroutine)
     return [each for each in found if each and hasattr(each, "when") and each.when()]
+
+
+def _entered_timeouts(coroutine: object) -> Iterator[asyncio.Timeout]:
+    # A coroutine in an `async with` block refers to its object, or to a method of that.
+    for each in gc.get_referents(coroutine):
+        owner = each.__self__ if type(each) is MethodType else each
+        if type(owner) is asyncio.Timeout and re.search("active|expiring", repr(owner)):
+            yield owner
+
+
+def cancelling_timeout(task: Task[Any]) -> Timer | None:
+    """Return the next timer of `asyncio.timeout` or `asyncio.wait_for` in a task of a job.
+
+    A timeout around the job's function, as in a hook, limits only one run and is omitted.
+    """
+    found: list[Any] = []
+    for coroutine, frame in _coroutines(task):
+        if frame.f_code.co_name == "_as_main_task":
+            found.clear()
+        elif (_module(frame), frame.f_code.co_name) == (_TASKS, "wait_for"):
+            found.append(frame.f_locals.get("timeout_handle"))  # up to Python 3.11
+        found += _entered_timeouts(coroutine)
+    return min((each for each in found if each and each.when()), key=due, default=None)
 
 
 def stop(timer: Timer) -> Callable[[], None] | None:

@@ -6,6 +6,7 @@ import msgspec
 
 from embedq.storage.database import Connection
 from embedq.storage.read.journal import HANDLED
+from embedq.storage.read.workflows import TIMEOUT_SLEEP_PREFIX
 
 
 class Outline(msgspec.Struct, frozen=True):
@@ -30,6 +31,7 @@ def load(db: Connection, seq: int) -> Outline:
             (seq,),
         ).fetchall()
     )
+    waits = [row for row in waits if not row[1].startswith(TIMEOUT_SLEEP_PREFIX)]
     errors = db.execute(
         "SELECT name,parent,first_failed,state='handled' OR (state='final' AND due=?) "
         "FROM job_step_error WHERE seq=? AND state<>'discarded'",

@@ -24,6 +24,8 @@ WaitKind = Literal["gather", "signal", "sleep"]
 WaitState = Literal["open", "done", "timeout", "cancelled", "repeat", "interrupted"]
 #: A "backoff" precedes the retry of a step. It is read as a sleep, and deleted when it ends.
 StoredWaitKind = Literal[WaitKind, "backoff"]
+#: The start of the name of a sleep that embedq opens for an asyncio timeout of a suspended job.
+TIMEOUT_SLEEP_PREFIX: Final = "embedq: asyncio timeout of "
 
 WAIT_COLUMNS: Final = (
     "id,name,CASE kind WHEN 'backoff' THEN 'sleep' ELSE kind END,state,started,deadline,finished,"
@@ -162,7 +164,8 @@ def get_wait(db: Connection, seq: int, name: str) -> WaitRecord | None:
 def open_waits(db: Connection, seq: int) -> list[WaitRecord]:
     """Return the waits that a job awaits, oldest first."""
     query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state='open' AND abandoned=0"
-    return list(map(wait_record, db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()))
+    waits = map(wait_record, db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall())
+    return [wait for wait in waits if not wait.name.startswith(TIMEOUT_SLEEP_PREFIX)]
 
 
 def races_for_signal(db: Connection, seq: int, name: str) -> list[WaitRecord]:

@@ -221,6 +221,56 @@ def test_asyncio_timeout_around_a_wait_expires_or_is_reported(app, box, limit, s
         assert "does not expire while the job is suspended" in handle.why_waiting()
 
 
+@pytest.mark.parametrize("limit", [asyncio.wait_for, with_timeout])
+def test_job_fails_when_its_asyncio_timeout_passes_during_a_suspension(app, box, limit):
+    @app.job
+    async def job():
+        with contextlib.suppress(TimeoutError):
+            await limit(await_for("approved"), 3600)
+
+    handle = job.enqueue()
+    box.advance("40m")
+    assert handle.status().waiting_for.name == "approved"
+    assert handle.run_now()  # another run does not move the deadline
+    box.advance("21m")
+    assert "timeout= option" in handle.status().error.message
+
+    app.jobs.redrive([handle.id], accept_changes=True)
+    box.advance("2h")
+    handle.signal("approved")
+    assert handle.result() is None
+
+
+def test_asyncio_timeout_does_not_outlast_its_wait(app, box):
+    @app.job
+    async def job():
+        stop = asyncio.create_task(await_for("stop"))
+        for n in range(3):
+            pause = asyncio.create_task(asleep(f"pause-{n}", "40m"))
+            await with_timeout(asyncio.wait([stop, pause], return_when="FIRST_COMPLETED"), 3600)
+        return await stop
+
+    handle = job.enqueue()
+    box.advance("5h")
+    handle.signal("stop", 7)
+    assert handle.result() == 7
+
+
+def test_asyncio_timeout_that_does_not_cancel_a_wait_does_not_fail_the_job(app, box):
+    @app.job
+    async def job():
+        approval = asyncio.create_task(await_for("approved"))
+        while not approval.done():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.shield(approval), 60)
+        return approval.result()
+
+    handle = job.enqueue()
+    box.advance("1h")
+    handle.signal("approved", 7)
+    assert handle.result() == 7
+
+
 def test_tasks_that_await_only_waits_suspend_the_job_at_once(app, box, monkeypatch):
     monkeypatch.setattr(task_scheduler, "_SANDBOX_S", 3600)
 

@@ -1,0 +1,71 @@
+"""Fails a job whose asyncio timeout would have cancelled a wait during a suspension.
+
+A suspension stops the timeout, so it also opens a durable sleep that ends at the same time. The
+sleep is named after the waits that the timeout limits. A run that finds the sleep ended, and the
+same waits still open within a timeout, cannot take the branch that the job's code asks for.
+"""
+
+from __future__ import annotations
+
+from asyncio import Task
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+from zlib import crc32
+
+from embedq.broker.jobs.suspension import Children, Opening, WaitRequest
+from embedq.clock import to_ms
+from embedq.jobs.workflows.job_tasks import Busy
+from embedq.jobs.workflows.parked_waits import Parked
+from embedq.jobs.workflows.waits import Waits
+from embedq.limits import LIMITS
+from embedq.storage.read.workflows import TIMEOUT_SLEEP_PREFIX
+from embedq.support import awaiting
+
+#: How much of a wait's name is part of the name of the sleep.
+_NAME_CHARS: Final = 40
+
+
+def timeout_sleeps(waits: Waits, busy: Iterable[Busy], parked: list[Parked]) -> list[Opening]:
+    """Return the sleeps that a suspension opens, and abandon those of earlier timeouts.
+
+    Raises:
+        JobSuspended: A timeout has passed, so the job fails.
+    """
+    journal, seconds_left = waits.journal, dict[str, float]()
+    by_task = {each.task: each.opening.request.name for each in parked}
+    for each in busy:
+        timeout = awaiting.cancelling_timeout(each.task) if each.has_timeout else None
+        if timeout is None or not (names := sorted(_limited_waits(each.task, by_task))):
+            continue
+        digest = crc32("\n".join(names).encode())
+        name = f"{TIMEOUT_SLEEP_PREFIX}{names[0][:_NAME_CHARS]} ({digest:08x})"
+        seconds = awaiting.due(timeout) - each.task.get_loop().time()
+        if name in journal.sleeps:
+            waits.report_disorder(
+                f"the asyncio timeout around the wait {names[0]!r} has passed, but cannot expire "
+                "while the job is suspended",
+                "for new jobs, use the wait's timeout= option, or race it against embedq.asleep",
+                can_repair=False,
+            )
+        elif seconds <= LIMITS.delay_max_s:
+            seconds_left[name] = min(seconds, seconds_left.get(name, seconds))
+    earlier = {name for name in journal.awaited if name.startswith(TIMEOUT_SLEEP_PREFIX)}
+    waits.abandoned.update(earlier.difference(seconds_left))
+    return [
+        Opening(WaitRequest(name, "sleep", to_ms(max(seconds, 0))), Children())
+        for name, seconds in seconds_left.items()
+    ]
+
+
+def _limited_waits(task: Task[Any], names: dict[Task[Any], str]) -> Iterator[str]:
+    """Yield the waits that a task awaits, unless `asyncio.shield` protects them."""
+    remaining: list[Any] = [task]
+    seen = set()
+    while remaining:
+        if (future := remaining.pop()) in seen or future.done():
+            continue
+        seen.add(future)
+        if future in names:
+            yield names[future]
+        elif not awaiting.shielded(future):
+            remaining += awaiting.awaited_futures(future) or ()
