@@ -103,6 +103,7 @@ def run_job(  # noqa: C901, PLR0912  # a helper would add a call to every job
     if (waits := context.used_waits) is not None and run_end.ends_delivery(waits):
         if waits.substitutions.error is not None and run < RUNS_MAX:
             return run_job(jobs, redactor, body, delivery, spark, run=run + 1)
+        run_end.finish_overdue_steps(waits, context)
         run_end.end_delivery(waits)
         return None
     context.has_succeeded = True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,8 +12,10 @@ from embedq.clock import SystemClock
 
 T = TypeVar("T")
 
-#: A wait abandons a concurrent step after this time, because it may run until the job stops it.
+#: A wait raises its suspension after this time, because a step may run until the job stops it.
 CONCURRENT_STEPS_S: Final = 30.0
+#: How long a step in a thread can then delay the suspension. It may be in an endless loop.
+OVERDUE_STEPS_S: Final = 600.0
 _FIRST_PAUSE_S: Final = 0.001
 _LONGEST_PAUSE_S: Final = 0.05
 
@@ -24,13 +25,24 @@ INNERMOST_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("embedq_step"
 class RunningStep:
     """A context manager for a step in progress, which a suspension of the job would abandon."""
 
-    __slots__ = ("_running", "_token", "called_at", "has_nested", "name", "outer", "thread")
+    __slots__ = (
+        "_running",
+        "_token",
+        "called_at",
+        "has_nested",
+        "is_overdue",
+        "name",
+        "outer",
+        "thread",
+    )
 
     def __init__(self, running: set[RunningStep], name: str) -> None:
         self._running = running
         self.name = name
         self.thread = threading.current_thread()
         self.has_nested = False
+        #: Whether a wait has raised its suspension although this step was still running.
+        self.is_overdue = False
         #: The monotonic time at which its function was called. None before that and in a backoff.
         self.called_at: float | None = None
         #: The steps of the same run that contain this one.
@@ -83,12 +95,11 @@ def can_finish(step: RunningStep) -> bool:
 def finish_steps(running: set[RunningStep]) -> None:
     """Block until the steps of other threads have ended, before raising a suspension."""
     running.difference_update(enclosing_steps(running))  # these cannot finish before the caller
-    steps = list(filter(can_finish, list(running)))
+    steps = [step for step in list(running) if can_finish(step) and not step.is_overdue]
     for seconds in pauses_until(lambda: running.isdisjoint(steps), CONCURRENT_STEPS_S):
         time.sleep(seconds)
     for step in running.intersection(steps):
-        running.discard(step)
-        logging.getLogger("embedq.jobs").warning("%s", step.warning())
+        step.is_overdue = True
 
 
 async def call_in_thread(function: Callable[[], T]) -> T:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, Protocol
 
 from embedq.broker.jobs.calls import call_timeout
 from embedq.clock import SystemClock
@@ -15,6 +15,16 @@ from embedq.workers.reporting.running_job import CURRENT_JOB
 
 #: The part of a job's timeout that waiting for its tasks or steps does not use.
 TIMEOUT_MARGIN: Final = 0.2
+
+
+class Attempt(Protocol):
+    """The part of `JobContext` that determines the remaining timeout."""
+
+    started: float
+
+    @property
+    def job_timeout(self) -> float | None:
+        """The job's `timeout` in seconds."""
 
 
 def pauses_for_steps(
@@ -36,8 +46,13 @@ def pauses_for_steps(
         has_ended = delivery.cancelled.requested == "timeout" or not delivery.lease.is_held
         return has_ended or waits.running.isdisjoint(steps)
 
-    seconds, context = concurrency.CONCURRENT_STEPS_S, CURRENT_JOB.get()
-    if timeout := call_timeout(delivery.raw, context.job_timeout):
-        used = SystemClock.monotonic() - context.started
-        seconds = min(seconds, timeout * (1 - TIMEOUT_MARGIN) - used)
+    seconds = within_timeout(waits, CURRENT_JOB.get(), concurrency.CONCURRENT_STEPS_S)
     yield from pauses_until(is_done, seconds)
+
+
+def within_timeout(waits: Waits, job: Attempt, seconds: float) -> float:
+    """Return `seconds`, or a shorter time that leaves the job some of its timeout."""
+    if timeout := call_timeout(waits.delivery.raw, job.job_timeout):
+        used = SystemClock.monotonic() - job.started
+        return min(seconds, timeout * (1 - TIMEOUT_MARGIN) - used)
+    return seconds

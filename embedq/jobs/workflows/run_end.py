@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from contextlib import suppress
 from typing import Literal
@@ -18,8 +19,9 @@ from embedq.jobs.running.attempt import (
     store_supervised_progress,
     write_fenced,
 )
-from embedq.jobs.workflows.concurrency import can_finish
-from embedq.jobs.workflows.failing import pauses_for_steps
+from embedq.jobs.workflows import concurrency
+from embedq.jobs.workflows.concurrency import can_finish, pauses_until
+from embedq.jobs.workflows.failing import Attempt, pauses_for_steps, within_timeout
 from embedq.jobs.workflows.failures import among, nearest, related_errors, requested
 from embedq.jobs.workflows.journal import Journal
 from embedq.jobs.workflows.replay import save_suspension
@@ -28,6 +30,8 @@ from embedq.message import ErrorInfo
 from embedq.storage.read.journal import describe_stored
 from embedq.storage.read.timeline import STEP_FAILURES_MAX, StepFailure
 from embedq.workers.outcomes import PermanentFailure, reported_error
+
+_log = logging.getLogger("embedq.jobs")
 
 
 def is_ending(waits: Waits, error: BaseException) -> bool:
@@ -157,6 +161,32 @@ def _has_compensated(waits: Waits) -> bool:
     if waits.cancellation is not None:
         return True
     return waits.loaded is not None and waits.loaded.state.cleanup not in {None, "requested"}
+
+
+def finish_overdue_steps(waits: Waits, job: Attempt) -> None:
+    """Delay the suspension of a `def` job until its slow steps have stored their results.
+
+    The function has exited, so its `finally` blocks have stopped any step that runs until then.
+    """
+    delivery, steps = waits.delivery, [each for each in list(waits.running) if each.is_overdue]
+
+    def is_done() -> bool:
+        has_ended = delivery.cancelled.requested is not None or not delivery.lease.is_held
+        return has_ended or waits.running.isdisjoint(steps)
+
+    if steps and isinstance(waits.ending, Opening):
+        _log.warning(
+            "job %s delays its suspension until step %r has finished; if that step runs until the "
+            "job stops it, stop it in a finally block",
+            delivery.id,
+            min(each.name for each in steps),
+        )
+        limit_s = within_timeout(waits, job, concurrency.OVERDUE_STEPS_S)
+        for seconds in pauses_until(is_done, limit_s):
+            time.sleep(seconds)
+    for step in waits.running.intersection(steps):
+        waits.running.discard(step)
+        _log.warning("%s", step.warning())
 
 
 def end_delivery(waits: Waits) -> None:

@@ -6,6 +6,7 @@ import gc
 import sqlite3
 import threading
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 
 import pytest
@@ -30,6 +31,7 @@ from embedq.storage.read import journal as journal_queries
 from embedq.testing import Crash, Sandbox
 from tests.jobs.workflows.conftest import Service
 from tests.jobs.workflows.journals import gather_in_two_runs, rows
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 ONCE = RetryPolicy(max_attempts=1)
@@ -709,6 +711,31 @@ def test_step_that_runs_until_the_job_stops_it_is_abandoned(app, box, monkeypatc
 
     job.enqueue().result()
     assert "step 'heartbeat' was still running" in caplog.text
+
+
+@pytest.mark.parametrize("is_endless", [False, True])
+def test_slow_step_in_a_thread_delays_the_suspension(app, box, monkeypatch, caplog, is_endless):
+    monkeypatch.setattr(concurrency, "CONCURRENT_STEPS_S", 0.01)
+    monkeypatch.setattr(concurrency, "OVERDUE_STEPS_S", 0.01 if is_endless else TIMEOUT_S)
+    service, started = Service(), threading.Event()
+    last_warning = "was still running" if is_endless else "delays its suspension"
+
+    def upload():
+        service()
+        started.set()
+        wait_until(lambda: last_warning in caplog.text)
+        return step("inner", int)
+
+    with ThreadPoolExecutor() as pool:
+
+        @app.job
+        def job():
+            future = pool.submit(current_job().step, "upload", upload)
+            started.wait(TIMEOUT_S)
+            sleep("embargo", "1h")
+            return future.result()
+
+        assert (job.enqueue().result(), service.calls) == (0, 2 if is_endless else 1)
 
 
 @pytest.mark.parametrize("where", ["task", "thread", "nested"])
