@@ -7,7 +7,7 @@ same waits still open within a timeout, cannot take the branch that the job's co
 
 from __future__ import annotations
 
-from asyncio import Task
+from asyncio import Future, Task
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from zlib import crc32
@@ -32,11 +32,12 @@ def timeout_sleeps(waits: Waits, busy: Iterable[Busy], parked: list[Parked]) -> 
         JobSuspended: A timeout has passed, so the job fails.
     """
     journal, seconds_left = waits.journal, dict[str, float]()
-    by_task = {each.task: each.opening.request.name for each in parked}
+    by_task = {each.task: each.opening.request for each in parked}
     for each in busy:
         timeout = awaiting.cancelling_timeout(each.task) if each.has_timeout else None
-        if timeout is None or not (names := sorted(_limited_waits(each.task, by_task))):
+        if timeout is None or not (limited := list(_limited_waits(each.task, by_task))):
             continue
+        names = sorted(request.name for request in limited)
         digest = crc32("\n".join(names).encode())
         name = f"{TIMEOUT_SLEEP_PREFIX}{names[0][:_NAME_CHARS]} ({digest:08x})"
         seconds = awaiting.due(timeout) - each.task.get_loop().time()
@@ -47,7 +48,7 @@ def timeout_sleeps(waits: Waits, busy: Iterable[Busy], parked: list[Parked]) -> 
                 "for new jobs, use the wait's timeout= option, or race it against embedq.asleep",
                 can_repair=False,
             )
-        elif seconds <= LIMITS.delay_max_s:
+        elif seconds <= LIMITS.delay_max_s and not _resumes_within(limited, seconds):
             seconds_left[name] = min(seconds, seconds_left.get(name, seconds))
     earlier = {name for name in journal.awaited if name.startswith(TIMEOUT_SLEEP_PREFIX)}
     waits.abandoned.update(earlier.difference(seconds_left))
@@ -57,15 +58,23 @@ def timeout_sleeps(waits: Waits, busy: Iterable[Busy], parked: list[Parked]) -> 
     ]
 
 
-def _limited_waits(task: Task[Any], names: dict[Task[Any], str]) -> Iterator[str]:
+def _resumes_within(requests: list[WaitRequest], seconds: float) -> bool:
+    """Return whether the duration of a wait ends it before the timeout."""
+    limit_ms = to_ms(max(seconds, 0))
+    return any(each.timeout_ms is not None and each.timeout_ms < limit_ms for each in requests)
+
+
+def _limited_waits(
+    task: Task[Any], requests: dict[Task[Any], WaitRequest]
+) -> Iterator[WaitRequest]:
     """Yield the waits that a task awaits, unless `asyncio.shield` protects them."""
     remaining: list[Any] = [task]
-    seen = set()
+    seen: set[Future[Any]] = set()
     while remaining:
         if (future := remaining.pop()) in seen or future.done():
             continue
         seen.add(future)
-        if future in names:
-            yield names[future]
+        if future in requests:
+            yield requests[future]
         elif not awaiting.shielded(future):
             remaining += awaiting.awaited_futures(future) or ()

@@ -6,7 +6,7 @@ import msgspec
 
 from embedq.storage.database import Connection
 from embedq.storage.read.journal import HANDLED
-from embedq.storage.read.workflows import TIMEOUT_SLEEP_PREFIX
+from embedq.storage.read.workflows import NOT_TIMEOUT_SLEEP
 
 
 class Outline(msgspec.Struct, frozen=True):
@@ -27,11 +27,11 @@ def load(db: Connection, seq: int) -> Outline:
     waits = sorted(
         db.execute(
             "SELECT id,name,parent,started,coalesce(steps,0),kind<>'backoff' AND abandoned=0 "
-            "AND state IN ('done','timeout') FROM job_wait WHERE seq=? AND name<>''",
+            "AND state IN ('done','timeout') FROM job_wait WHERE seq=? AND name<>'' "
+            f"AND {NOT_TIMEOUT_SLEEP}",
             (seq,),
         ).fetchall()
     )
-    waits = [row for row in waits if not row[1].startswith(TIMEOUT_SLEEP_PREFIX)]
     errors = db.execute(
         "SELECT name,parent,first_failed,state='handled' OR (state='final' AND due=?) "
         "FROM job_step_error WHERE seq=? AND state<>'discarded'",

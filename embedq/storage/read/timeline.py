@@ -14,7 +14,7 @@ from embedq.storage.dialect import SORTED_ID, as_blob
 from embedq.storage.read import jobs, journal, workflows
 from embedq.storage.read.jobs import JOB_GROUP, JobRecord
 from embedq.storage.read.journal import CleanupState
-from embedq.storage.read.workflows import Winner
+from embedq.storage.read.workflows import NOT_TIMEOUT_SLEEP, Winner
 from embedq.storage.statements import placeholders
 
 EntryKind = Literal["step", "gather", "first", "signal", "sleep", "redrive"]
@@ -27,7 +27,9 @@ CHILDREN_MAX: Final = 50
 #: The most rows of one job in `job_step_failure`.
 STEP_FAILURES_MAX: Final = 20
 
-_WAITS: Final = "FROM job_wait WHERE seq=:seq AND name<>'' AND kind<>'backoff'"
+_WAITS: Final = (
+    f"FROM job_wait WHERE seq=:seq AND name<>'' AND kind<>'backoff' AND {NOT_TIMEOUT_SLEEP}"
+)
 #: A step that has succeeded after its retries has one entry, which counts them.
 _ERRORS: Final = (
     "FROM job_step_error e WHERE seq=:seq AND number>0 AND NOT (state='retrying' AND EXISTS "

@@ -25,7 +25,9 @@ WaitState = Literal["open", "done", "timeout", "cancelled", "repeat", "interrupt
 #: A "backoff" precedes the retry of a step. It is read as a sleep, and deleted when it ends.
 StoredWaitKind = Literal[WaitKind, "backoff"]
 #: The start of the name of a sleep that embedq opens for an asyncio timeout of a suspended job.
-TIMEOUT_SLEEP_PREFIX: Final = "embedq: asyncio timeout of "
+TIMEOUT_SLEEP_PREFIX: Final = "embedq asyncio timeout of "
+#: Excludes those sleeps, which the job's code never reaches.
+NOT_TIMEOUT_SLEEP: Final = f"substr(name,1,{len(TIMEOUT_SLEEP_PREFIX)})<>'{TIMEOUT_SLEEP_PREFIX}'"
 
 WAIT_COLUMNS: Final = (
     "id,name,CASE kind WHEN 'backoff' THEN 'sleep' ELSE kind END,state,started,deadline,finished,"
@@ -164,8 +166,8 @@ def get_wait(db: Connection, seq: int, name: str) -> WaitRecord | None:
 def open_waits(db: Connection, seq: int) -> list[WaitRecord]:
     """Return the waits that a job awaits, oldest first."""
     query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND state='open' AND abandoned=0"
-    waits = map(wait_record, db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall())
-    return [wait for wait in waits if not wait.name.startswith(TIMEOUT_SLEEP_PREFIX)]
+    query += f" AND {NOT_TIMEOUT_SLEEP} ORDER BY {SORTED_ID}"
+    return list(map(wait_record, db.execute(query, (seq,)).fetchall()))
 
 
 def races_for_signal(db: Connection, seq: int, name: str) -> list[WaitRecord]:
@@ -207,6 +209,7 @@ def ended_in_order(db: Connection, seq: int) -> list[WaitRecord]:
 def last_wait(db: Connection, seq: int) -> WaitRecord | None:
     """Return the wait that a job reached last. A redrive can reopen an earlier one."""
     query = f"SELECT {WAIT_COLUMNS} FROM job_wait WHERE seq=? AND name<>''"
+    query += f" AND {NOT_TIMEOUT_SLEEP}"
     row = db.execute(f"{query} ORDER BY state='open' DESC,id DESC LIMIT 1", (seq,)).fetchone()
     return None if row is None else wait_record(row)
 
@@ -234,6 +237,7 @@ def failed_waits(db: Connection, seq: int) -> list[WaitRecord]:
 def finished_waits(db: Connection, seq: int) -> list[tuple[str, int, str | int | None]]:
     """Return the name, finish time and winner of each wait of a job that has ended."""
     query = "SELECT name,finished,winner FROM job_wait WHERE seq=? AND state IN ('done','timeout')"
+    query += f" AND {NOT_TIMEOUT_SLEEP}"
     rows = db.execute(f"{query} ORDER BY {SORTED_ID}", (seq,)).fetchall()
     return [(name, at, Winner.decode(won).key if won else None) for name, at, won in rows]
 

@@ -239,6 +239,7 @@ def test_job_fails_when_its_asyncio_timeout_passes_during_a_suspension(app, box,
     box.advance("2h")
     handle.signal("approved")
     assert handle.result() is None
+    assert [each.name for each in handle.status().steps] == ["approved"]
 
 
 def test_asyncio_timeout_does_not_outlast_its_wait(app, box):
@@ -246,11 +247,14 @@ def test_asyncio_timeout_does_not_outlast_its_wait(app, box):
     async def job():
         stop = asyncio.create_task(await_for("stop"))
         for n in range(3):
-            pause = asyncio.create_task(asleep(f"pause-{n}", "40m"))
-            await with_timeout(asyncio.wait([stop, pause], return_when="FIRST_COMPLETED"), 3600)
+            item = asyncio.create_task(await_for(f"item-{n}"))
+            await with_timeout(asyncio.wait([stop, item], return_when="FIRST_COMPLETED"), 3600)
         return await stop
 
     handle = job.enqueue()
+    for n in range(3):
+        box.advance("40m")
+        handle.signal(f"item-{n}")
     box.advance("5h")
     handle.signal("stop", 7)
     assert handle.result() == 7
