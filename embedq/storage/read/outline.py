@@ -6,6 +6,7 @@ import msgspec
 
 from embedq.storage.database import Connection
 from embedq.storage.read.journal import HANDLED
+from embedq.storage.read.workflows import NOT_TIMEOUT_SLEEP
 
 
 class Outline(msgspec.Struct, frozen=True):
@@ -26,7 +27,8 @@ def load(db: Connection, seq: int) -> Outline:
     waits = sorted(
         db.execute(
             "SELECT id,name,parent,started,coalesce(steps,0),kind<>'backoff' AND abandoned=0 "
-            "AND state IN ('done','timeout') FROM job_wait WHERE seq=? AND name<>''",
+            "AND state IN ('done','timeout') FROM job_wait WHERE seq=? AND name<>'' "
+            f"AND {NOT_TIMEOUT_SLEEP}",
             (seq,),
         ).fetchall()
     )
