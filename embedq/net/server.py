@@ -545,6 +545,7 @@ class Site:
         self._acceptor = Acceptor(network, place, lambda: Connection(self).stream)
         self._session_factory: Callable[[Connection], Session] | None = None
         self._setup_steps: list[Callable[[Callable[[object], None]], object]] = []
+        self._drain_callbacks: list[Callable[[], object]] = []
         self._timeout_timer: Timer | None = None
         self._grace_ended = asyncio.Event()
         #: Closed connections whose puts are still retried. Only those puts refer to them.
@@ -599,6 +600,10 @@ class Site:
                 `EmbedqError` is raised by `Broker.listen` or `Broker.start`.
         """
         self._setup_steps.append(start)
+
+    def when_draining(self, call: Callable[[], object]) -> None:
+        """Run `call` when the listener begins to stop, after its subscriptions have ended."""
+        self._drain_callbacks.append(call)
 
     def now(self) -> float:
         """Return the broker's monotonic time in seconds."""
@@ -673,6 +678,8 @@ class Site:
         """Close all connections within `grace_s` seconds. Return how many had to be aborted."""
         self.is_draining = True
         self.broker.stop_deliveries()
+        for call in self._drain_callbacks:
+            self.run_callback(call)
         shutdown = Shutdown(
             self.network,
             self._acceptor,

@@ -44,6 +44,9 @@ class Site:
         self.subscriptions.append(Subscription(deliver, window))
         return self.subscriptions[-1]
 
+    def share(self, make: Callable[[], Any]) -> Any:
+        return make()
+
     def now(self) -> float:
         return self.time
 
@@ -180,7 +183,7 @@ def test_flushed_message_stays_leased_until_acked(site, make):
     delivery = deliver_all(site, Delivery(site, wire_id="m1"))
     one.reads()
     assert delivery.dispositions == []
-    in_flight = one.pending_acks.find(queue, b"m1")
+    in_flight = one.pending_acks.find(queue.name, b"m1")
     assert in_flight is not None
     in_flight.ack(lambda _: None)
     assert delivery.dispositions == [ACK]
@@ -292,7 +295,7 @@ def test_ack_timeout_is_per_message(site, make):
     site.advance(10)
     second, third = Delivery(site, wire_id="m2"), Delivery(site, wire_id="m3")
     deliver_all(site, second, third)
-    in_flight = one.pending_acks.find(queue, b"m2")
+    in_flight = one.pending_acks.find(queue.name, b"m2")
     assert in_flight is not None
     in_flight.ack(lambda _: None)
     site.advance(5)

@@ -38,6 +38,7 @@ class Registry:
         #: The keys of the channels whose members have disconnected while the listener stops.
         self._left_during_stop: set[str] = set()
         self.metadata.load(site)
+        site.when_draining(self._update_subscriptions)  # Other listeners continue the deliveries.
 
     def persist(self, entry: Entry, callback: Callback) -> None:
         """Write a metadata entry with the listener's permissions."""
@@ -59,10 +60,13 @@ class Registry:
         self._add_queues(queues)
         for entry in changed:
             self._declare(entry)
+        self._update_subscriptions()  # Retries after an error.
+
+    def _update_subscriptions(self) -> None:
         for channel in self.channels.values():
             if channel.members:
                 for queue in channel.queues.values():
-                    queue.update_subscription()  # Retries after an error.
+                    queue.update_subscription()
 
     def _declare(self, entry: Entry) -> None:
         channel = self.ensure_channel(entry.channel)
@@ -104,7 +108,9 @@ class Registry:
         queue = channel.queues.get(content_type)
         if queue is None:
             self._removed.discard((channel_key(channel.name), content_type))
-            queue = Queue(self.site, channel, content_type, self.config, name)
+            queue = Queue(
+                self.site, channel, content_type, self.config, name, find_client=self.client
+            )
             channel.queues[content_type] = queue
             queue.update_subscription()
         return queue

@@ -613,7 +613,7 @@ class FrameHandler:
         elif channel is not None:
             callback = self._registry.config.on_delivery
             queue = channel.queues.get(frame.content_type)
-            in_flight = pending.find(queue, frame.message_id)
+            in_flight = None if queue is None else pending.find(queue.name, frame.message_id)
             if in_flight is not None:
                 self._settle(frame, in_flight)
             elif callback and queue and self._broker.may("consume", queue.name):
@@ -647,6 +647,8 @@ class FrameHandler:
 
         def settled(error: EmbedqError | None) -> None:
             producer = registry.client(source)
+            for peer in queue.peers:
+                producer = producer or peer.find_client(source)
             wanted = queue.config.deliveries is ProducerAck.ACKNOWLEDGED
             if error is None and wanted and producer is not None:
                 forwarded = relayed(frame)

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 
 _AckKey = tuple[object, bytes]
+#: The `Queue.peers` of a process, by consumer group, queue name, redeliveries and options.
+Fanouts = dict[tuple[str, str, int, QueueConfig], list["Queue"]]
 
 #: With Wait-For-Acknowledge, only one message is in flight.
 _SERIAL_WINDOW: Final = 1
@@ -215,7 +217,7 @@ class PendingAcks:
 
     def add(self, in_flight: InFlightMessage) -> None:
         """Track a message that was sent to the client."""
-        keys: list[_AckKey] = [(in_flight.queue, in_flight.message_id)]
+        keys: list[_AckKey] = [(in_flight.queue.name, in_flight.message_id)]
         if in_flight.pull_target is not None:
             keys.append((in_flight.pull_target, in_flight.message_id))
         self._keys[in_flight] = keys
@@ -223,7 +225,7 @@ class PendingAcks:
             self._by_key.setdefault(key, {})[in_flight] = None
 
     def find(self, target: object, message_id: bytes) -> InFlightMessage | None:
-        """Return the oldest message with this id. `target` is its queue or its `pull_target`."""
+        """Return the oldest message with this id. `target` is its queue name or `pull_target`."""
         bucket = self._by_key.get((target, message_id))
         return None if bucket is None else next(iter(bucket))
 
@@ -241,7 +243,12 @@ class PendingAcks:
 
 
 class Queue:
-    """Delivers one broker queue, `name`, to the members of a channel."""
+    """Delivers one broker queue, `name`, to the members of a channel.
+
+    Separate subscriptions would compete for the messages. If several listeners of a process copy
+    a queue's messages with the same options, the first of these `peers` therefore subscribes and
+    delivers to the members of all.
+    """
 
     def __init__(
         self,
@@ -250,14 +257,23 @@ class Queue:
         content_type: int,
         config: ListenerConfig,
         name: str = "",
+        *,
+        find_client: Callable[[bytes], Member | None] = lambda _: None,
     ) -> None:
         self._site = site
+        #: Returns a client of this queue's listener by its id.
+        self.find_client = find_client
         self._listener = config
         self.channel = channel
         self.content_type = content_type
         self.name = name or queue_name(channel.name, content_type)
         self._subscription: Subscription | None = None
-        self._members: list[Member] = []  # Members that may consume, in join order.
+        self._fanouts: Fanouts = site.share(dict)
+        self._fanout_key: tuple[str, str, int, QueueConfig] | None = None
+        self.peers: list[Queue] = [self]
+        #: This listener's members that may consume, in join order.
+        self.own_members: list[Member] = []
+        self._members: list[Member] = []  # The members that this object delivers to.
         self._last: Member | None = None  # The previous round-robin recipient.
         self._in_transit: dict[Member, int] = {}  # Copies without acks that have yet to arrive.
         self._window = 0
@@ -282,14 +298,44 @@ class Queue:
     @property
     def has_consumers(self) -> bool:
         """Whether any member may consume from this queue."""
-        return bool(self._members)
+        return bool(self.own_members)
 
     def update_subscription(self) -> None:
         """Subscribe or unsubscribe to match the channel's members and the queue's status."""
-        self._members = [each for each in self.channel.members if each.may("consume", self.name)]
+        members = self.channel.members
+        self.own_members = [each for each in members if each.may("consume", self.name)]
+        self._update_peers()
+
+    def close(self) -> None:
+        """Stop delivering to this listener's members."""
+        self.own_members = []
+        self._update_peers()
+
+    def _update_peers(self) -> None:
+        """Join or leave the peers, and update the subscriptions of all that are affected."""
+        listener, key = self._listener, None
+        makes_copies = self.config.status in {QueueStatus.PUSH, QueueStatus.ROUTE}
+        if makes_copies and self.own_members and not self._site.is_draining:
+            key = (listener.group, self.name, listener.redeliveries, self.config)
+        former: list[Queue] = []
+        if key != self._fanout_key:
+            former = self.peers
+            former.remove(self)
+            if not former and self._fanout_key is not None:
+                del self._fanouts[self._fanout_key]
+            self._fanout_key = key
+            self.peers = [] if key is None else self._fanouts.setdefault(key, [])
+            self.peers.append(self)
+        for each in [*self.peers, *former]:
+            each._update_own_subscription()  # noqa: SLF001
+
+    def _update_own_subscription(self) -> None:
+        served = self.peers if self.peers[0] is self else ()
+        self._members = [member for each in served for member in each.own_members]
         wanted = bool(self._members) and self.config.status in PUSH_STATUSES
         if self._subscription is not None and not (wanted and self._subscription.is_open):
-            self.close()
+            subscription, self._subscription = self._subscription, None
+            subscription.close()
         if wanted and self._subscription is None and not self._site.is_draining:
             self._window = self._full_window()
             self._subscription = self._site.broker.subscribe(
@@ -300,12 +346,6 @@ class Queue:
                 failed=self._on_subscribe_error,
             )
         self.update_window()
-
-    def close(self) -> None:
-        """Stop delivering."""
-        subscription, self._subscription = self._subscription, None
-        if subscription is not None:
-            subscription.close()
 
     def _on_subscribe_error(self, error: EmbedqError) -> None:
         # The next membership change or periodic refresh subscribes again.
@@ -515,7 +555,7 @@ class Channel:
     def update_window(self) -> None:
         """Recompute each queue's window after a member regains capacity."""
         for queue in self.queues.values():
-            queue.update_window()
+            queue.peers[0].update_window()
 
     def _members_changed(self) -> None:
         for queue in list(self.queues.values()):
