@@ -23,15 +23,16 @@ class NamedProducer:
 
     def __init__(self, backend: Backend, name: str, queue: str | None = None) -> None:
         self._backend = backend
-        self._name = name
-        self.queue = backend.declare(queue or find_job_queue(backend, name), {})
+        requested = queue or find_job_queue(backend, name)
+        queue, self._priority = backend.producer_admin.job_placement(name, requested)
+        self.queue = backend.declare(queue, {})
         backend.producer_admin.job_register(self.queue.name)
 
     def put(self, bodies: Sequence[bytes], options: Any) -> list[Receipt]:  # noqa: ANN401
         """Commit calls. A full queue is an error, because there may be no worker."""
         backend, window = self._backend, self.queue.policy.dedup_window_ms
         if "priority" not in options:
-            options = {**options, "priority": backend.producer_admin.job_priority(self._name)}
+            options = {**options, "priority": self._priority}
         template = make_draft(JSON, b"", backend.now_ms(), window, options)
         return backend.put_drafts(self.queue, [replace(template, body=x) for x in bodies], 0.0)
 

@@ -81,8 +81,8 @@ class JobRuntime(Protocol):
     def job_queue(self, backend: Backend, name: str) -> str:
         """Return the queue for a call by name."""
 
-    def job_priority(self, backend: Backend, name: str) -> int:
-        """Return the priority for a call by name."""
+    def job_placement(self, backend: Backend, name: str, queue: str) -> tuple[str, int]:
+        """Return the queue and the default priority of a call by name that requests `queue`."""
 
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""

@@ -43,23 +43,19 @@ class NamedJob:
             QueueNotFound: No `queue` was given, and the job's queue is unknown.
             InvalidOption: No `queue` was given, and the call is part of a transaction.
         """
-        job = self.stub
-        if self._missing:
-            job = self._with_defaults(self._broker.transactions.transaction_for(job.transaction))
+        job = self._placed(self._broker.transactions.transaction_for(self.stub.transaction))
         return self._untyped(job.enqueue(*args, **kwargs))
 
     async def aenqueue(self, /, *args: object, **kwargs: object) -> JobHandle[Any]:
         """Async variant of `enqueue`."""
         from embedq.support.executors import to_thread_or_here  # noqa: PLC0415  # loads asyncio
 
-        job = self.stub
-        if self._missing:
-            transaction = await self._broker.transactions.atransaction_for(job.transaction)
-            job = await to_thread_or_here(self._with_defaults, transaction)
+        transaction = await self._broker.transactions.atransaction_for(self.stub.transaction)
+        job = await to_thread_or_here(self._placed, transaction)
         return self._untyped(await job.aenqueue(*args, **kwargs))
 
-    def _with_defaults(self, transaction: object) -> AnyJob:
-        """Look up the missing options. They are not cached, because a deployment changes them."""
+    def _placed(self, transaction: object) -> AnyJob:
+        """Look up the queue and priority. A deployment changes them, so they are not cached."""
         if transaction is not None:
             if "queue" not in self._missing:
                 return self.stub
@@ -70,11 +66,13 @@ class NamedJob:
                 argument="transaction",
             )
         runtime, backend = self._broker.holder.runtime, self._broker.backend
-        options: EnqueueOptions = {}
+        queue = self.stub.queue
         if "queue" in self._missing:
-            options["queue"] = runtime.job_queue(backend, self.name)
+            queue = runtime.job_queue(backend, self.name)
+        queue, priority = runtime.job_placement(backend, self.name, queue)
+        options: EnqueueOptions = {"queue": queue}
         if "priority" in self._missing:
-            options["priority"] = runtime.job_priority(backend, self.name)
+            options["priority"] = priority
         return self.stub.using(**options)
 
     def _untyped(self, handle: JobHandle[Any]) -> JobHandle[Any]:

@@ -43,9 +43,9 @@ class Runtime:
 
         return find_job_queue(backend, name, option="queue= to jobs.named()")
 
-    def job_priority(self, backend: Backend, name: str) -> int:
-        """Return the priority for a call by name."""
-        return backend.producer_admin.job_priority(name)
+    def job_placement(self, backend: Backend, name: str, queue: str) -> tuple[str, int]:
+        """Return the queue and the default priority of a call by name that requests `queue`."""
+        return backend.producer_admin.job_placement(name, queue)
 
     def run_due_jobs(self) -> None:
         """Run the due jobs in the caller, if the runtime is eager."""

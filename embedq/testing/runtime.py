@@ -47,13 +47,15 @@ class SandboxRuntime(Runtime):
                     return spec.queue
         return name
 
-    def job_priority(self, backend: Backend, name: str) -> int:
-        """Return the job's declared priority, or 0 if the test has not imported the job."""
+    def job_placement(self, backend: Backend, name: str, queue: str) -> tuple[str, int]:
+        """Return the placement of a call by name, using the jobs that the test has imported."""
         for broker in reversed(all_brokers()):
             is_declared = any(name in (spec.jobs or ()) for spec in broker.consumers)
             if is_declared and broker.backend is backend and (job := broker.jobs.declared(name)):
-                return job.declared_options.get("priority", 0)
-        return 0
+                if job.needs_own_queue and _runs_only_other_jobs(backend, queue, name):
+                    queue = job.queue
+                return queue, job.options.priority or 0
+        return queue, 0
 
     def run_due_jobs(self) -> None:
         """Run the due jobs, unless the caller is a handler, which must finish first."""
@@ -145,3 +147,12 @@ class _IdleManager(ConsumerManager):
         """Start only the process reporter, which needs no thread in a host."""
         if isinstance(service, ProcessReporter):
             super().add_service(service)
+
+
+def _runs_only_other_jobs(backend: Backend, queue: str, name: str) -> bool:
+    """Return whether the latest broker that has jobs in `queue` does not declare `name` there."""
+    for broker in reversed(all_brokers()):
+        for spec in broker.consumers:
+            if spec.queue == queue and spec.router is not None and broker.backend is backend:
+                return name not in spec.router.members
+    return False

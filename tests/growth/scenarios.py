@@ -480,6 +480,7 @@ def jobs(d):
     d.broker.jobs.enqueue_many([app.echo.call(), app.limited.call(1), app.limited.call(2)])
     d.engine.admin.job_save_signatures({"other": ["value"]})
     d.engine.admin.job_save_default_queues({"other": "jobs"})
+    d.engine.admin.job_save_members({"jobs": {"other": True}})
     d.engine.admin.job_save_priorities({"other": 7})
     d.engine.admin.job_register("puts")
     d.run()

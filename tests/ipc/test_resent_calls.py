@@ -46,7 +46,7 @@ READS = {
     "position", "process_activity", "processes", "queue_history", "queue_stats", "queues",
     "redaction_rules", "schedule_get", "schedule_list", "stats", "stored_counts", "wait_idle",
     "batch_origin", "job_default_queues", "listener_totals", "put_blockers", "rate_delays",
-    "stream_list", "job_batch_results", "quota_list", "job_priority",
+    "stream_list", "job_batch_results", "quota_list", "job_placement",
 }
 #: These change the host's memory, so the next host must run them.
 IN_MEMORY = {
@@ -237,6 +237,7 @@ DECLARATIONS = {
         ["app"],
     ],
     "job_save_default_queues": lambda _: [{"work": "jobs"}],
+    "job_save_members": lambda _: [{"jobs": {"work": True}}],
     "job_save_priorities": lambda _: [{"work": 7}],
     "job_save_signatures": lambda _: [{"work": ["a"]}],
     "outbox_report": lambda _: [OutboxStatus("app", 1)],

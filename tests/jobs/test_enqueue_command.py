@@ -40,6 +40,14 @@ def test_calls_and_schedules_have_the_declared_priority(run, worker):
     assert worker.jobs.run_schedule("s").status().priority == 7
 
 
+def test_calls_and_schedules_of_a_limited_job_avoid_the_queue_of_another_job(run, worker):
+    worker.job(ship, name="limited", rate="1/h")
+    worker.job(ship, name="other")
+    assert run.json("jobs", "enqueue", "limited", "1", "--queue", "other")["queue"] == "limited"
+    run.ok("schedules", "set", "s", "limited", "--every", "1d", "--queue", "other")
+    assert worker.jobs.run_schedule("s").status().queue == "limited"
+
+
 def test_options_and_unique_key_match_those_of_the_api(run, idle):
     arguments = ("jobs", "enqueue", "ship", "1", "--unique-key", "k", "--limit-key", "acme")
     first = run.json(*arguments, "--queue", "q", "--delay", "1h", "--priority", "4")

@@ -11,7 +11,7 @@ from embedq.broker.queues.registry import (
 )
 from embedq.broker.state import GroupUse
 from embedq.storage.ops import SaveJobSignatures
-from embedq.storage.ops.jobs import SaveDefaultQueues, SaveJobPriorities
+from embedq.storage.ops.jobs import SaveDefaultQueues, SaveJobPriorities, SaveQueueMembers
 from embedq.storage.read import jobs as job_queries
 from embedq.storage.read.failure_handlers import FailureHandler
 from embedq.storage.read.jobs import (
@@ -53,9 +53,31 @@ class JobDeclarationAdmin(AdminBase):
         if changed := dict(queues.items() - self.job_default_queues().items()):
             self._engine.writer.run(StoreOnlyTask(SaveDefaultQueues(changed)))
 
-    def job_priority(self, name: str) -> int:
-        """Return the priority of a job, as declared by its worker that started last."""
-        return self._engine.reader.read(job_queries.job_priorities).get(name, 0)
+    def job_placement(self, name: str, queue: str) -> tuple[str, int]:
+        """Return the queue and the default priority of a call by name that requests `queue`."""
+        read = self._engine.reader.read
+        placed = read(job_queries.call_queue, name, queue)
+        if placed != queue and self._has_worker(name, queue):
+            placed = queue  # in a rolling deployment, an old worker can be the last to start
+        return placed, read(job_queries.job_priorities).get(name, 0)
+
+    def _has_worker(self, name: str, queue: str) -> bool:
+        """Return whether a running worker declares a job in `queue`."""
+        return any(
+            consumer.queue == queue and name in (consumer.jobs or ())
+            for process in self._engine.process_registry.processes()
+            for consumer in process.consumers
+        )
+
+    def job_save_members(self, members: dict[str, dict[str, bool]]) -> None:
+        """Store the jobs of a starting worker's queues, if they have changed."""
+        read = self._engine.reader.read
+        if changed := {
+            queue: jobs
+            for queue, jobs in members.items()
+            if jobs != read(job_queries.queue_members, queue)
+        }:
+            self._engine.writer.run(StoreOnlyTask(SaveQueueMembers(changed)))
 
     def job_save_priorities(self, priorities: dict[str, int]) -> None:
         """Store the priorities of a starting worker's jobs, if they have changed."""

@@ -130,11 +130,13 @@ def set_schedule(common: GlobalOptions, /, name: str, job: str, **options: Any) 
     )
     timetable = Timetable(options["cron"], options["every"], options["tz"], bounds)
     with database.open_backend(common) as backend:
+        requested = options["queue"] or find_job_queue(backend, job)
+        queue, priority = backend.admin.job_placement(job, requested)
         definition = make_definition(
             job,
-            options["queue"] or find_job_queue(backend, job),
+            queue,
             msgspec.json.encode(call),
-            {"priority": backend.admin.job_priority(job)},
+            {"priority": priority},
             timetable,
             catch_up=options["catch_up"],
             overlap=options["overlap"],

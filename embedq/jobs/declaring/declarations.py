@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -121,7 +121,7 @@ class Declarations:
                 self._queues.store_signatures([job])
                 self._queues.store_failure_handlers()
                 if self._broker.holder.runner is not None:
-                    _store_defaults(self._broker.backend, [job])
+                    self._store_defaults(self._broker.backend, [job])
 
     def _log_level(self, job: AnyJob) -> int | None:
         return LEVELS.get(job.options.job_logs or self._broker.holder.settings.job_logs)
@@ -152,7 +152,21 @@ class Declarations:
             jobs = [
                 job for each in list(self._declared.by_queue.values()) for job in each.values()
             ]
-            _store_defaults(backend, jobs)
+            self._store_defaults(backend, jobs)
+
+    def _store_defaults(self, backend: Backend, jobs: Sequence[AnyJob]) -> None:
+        """Store the queues and priorities of a worker's jobs, for calls by name."""
+        defaults = [job for job in jobs if job.is_default_queue]
+        priorities = {job.name: job.options.priority or 0 for job in defaults}
+        by_queue = self._declared.by_queue
+        members = {
+            queue: {name: job.needs_own_queue for name, job in by_queue[queue].items()}
+            for queue in {job.queue for job in jobs}
+        }
+        with suppress(StorageError):  # jobs also run without them
+            backend.admin.job_save_default_queues({job.name: job.queue for job in defaults})
+            backend.admin.job_save_priorities(priorities)
+            backend.admin.job_save_members(members)
 
     def _register_queues(self) -> None:
         if self._aliases.pending:
@@ -160,15 +174,6 @@ class Declarations:
             with self._lock:
                 self._aliases.declare_for(existing, self._add_alias)
         self._queues.register_declared()
-
-
-def _store_defaults(backend: Backend, jobs: Iterable[AnyJob]) -> None:
-    """Store the queues and priorities of a worker's jobs, for calls by name."""
-    defaults = [job for job in jobs if job.is_default_queue]
-    priorities = {job.name: job.options.priority or 0 for job in defaults}
-    with suppress(StorageError):  # jobs also run without them
-        backend.admin.job_save_default_queues({job.name: job.queue for job in defaults})
-        backend.admin.job_save_priorities(priorities)
 
 
 def _origin(job: AnyJob) -> tuple[object, object]:

@@ -167,6 +167,8 @@ class Job(Generic[P, C, R]):
         #: The `timeout` option of `using` as JSON, if it was passed.
         self._call_timeout: msgspec.Raw | None = None
         parameters = inspect_signature(function).parameters
+        #: Whether the job has limits or a Spark session, which other queues lack.
+        self.needs_own_queue = bool(self.limits) or _SPARK in self.consumer_options
         self.takes_spark = _SPARK in self.consumer_options and _SPARK in parameters
         self.codec = codec_class(self.name, function, _SPARK if self.takes_spark else None)
         self.codec.imported_as = "" if "name" in options else name_when_imported(function)
@@ -249,7 +251,7 @@ class Job(Generic[P, C, R]):
 
     def _checked_queue(self, queue: str) -> str:
         queue = check_queue_name(queue)
-        if queue != self._declared_queue and (self.limits or _SPARK in self.consumer_options):
+        if queue != self._declared_queue and self.needs_own_queue:
             what = "limits and fairness" if self.limits else "Spark session"
             raise InvalidOption(
                 f"job {self.name!r} cannot be sent to queue {queue!r}, because only its own queue "

@@ -104,6 +104,17 @@ class SaveDefaultQueues(Op, msgspec.Struct):
             tx.execute(sql.META_SET_TEXT, (f"job_queue:{job}", queue))
 
 
+class SaveQueueMembers(Op, msgspec.Struct):
+    """Replace the stored jobs of some queues. See `queue_members`."""
+
+    members: dict[str, dict[str, bool]]
+
+    def execute(self, tx: Transaction) -> None:
+        for queue, jobs in self.members.items():
+            encoded = msgspec.json.encode(jobs).decode()
+            tx.execute(sql.META_SET_TEXT, (f"job_members:{queue}", encoded))
+
+
 class SaveJobPriorities(Op, msgspec.Struct):
     """Replace the stored priorities of some jobs."""
 

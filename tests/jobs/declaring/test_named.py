@@ -118,6 +118,71 @@ def test_priority_of_a_call_overrides_the_declared_one(worker, producer, queue):
     assert named.using(priority=0).using(delay=1).enqueue("cat").status().priority == 0
 
 
+@pytest.mark.parametrize("other_options", [{}, {"rate": "9/s"}])
+def test_limits_apply_to_a_call_for_the_queue_of_another_job(
+    sandbox, worker, named, enqueue, other_options
+):
+    worker.job(lambda: None, name="other", queue="cpu", **other_options)
+    declare(worker, rate="1/h")
+    handles = [enqueue(named.using(queue="cpu", priority=1), "cat") for _ in range(2)]
+    sandbox.run_until_idle()
+    assert [each.status().state for each in handles] == ["succeeded", "queued"]
+
+
+@pytest.fixture(params=["stopped workers", "sandbox"])
+def deploy(request, path):
+    """A function that starts a worker with the jobs that its argument declares."""
+    workers = []
+    if request.param == "sandbox":
+        request.getfixturevalue("sandbox")
+
+    def start(declare_jobs):
+        with Broker(path, durability="normal") as worker:
+            worker.job(lambda: None, name="other", queue="cpu")
+            declare_jobs(worker)
+        workers.append(worker)
+
+    return start
+
+
+def queue_of_call(path, queue):
+    with Broker(path, durability="normal") as producer:
+        return producer.jobs.named(NAME, queue).using(delay="1h").enqueue("cat").status().queue
+
+
+@pytest.mark.parametrize(
+    ("options", "queue", "expected"),
+    [({"rate": "1/h"}, "cpu", "gpu"), ({"rate": "1/h"}, "future", "future"), ({}, "cpu", "cpu")],
+)
+def test_call_changes_its_queue_only_if_it_would_run_without_its_limits(
+    path, deploy, options, queue, expected
+):
+    deploy(lambda worker: declare(worker, **options))
+    assert queue_of_call(path, queue) == expected
+
+
+def test_call_stays_in_a_former_queue_that_declares_the_job(path, deploy):
+    deploy(lambda worker: declare(worker, declare(worker, rate="1/h"), "cpu"))
+    assert queue_of_call(path, "cpu") == "cpu"
+
+
+def test_call_follows_a_limited_job_into_and_out_of_a_shared_queue(path, deploy):
+    for queue in ("gpu", "cpu", "gpu"):
+        deploy(lambda worker, queue=queue: declare(worker, queue=queue, rate="1/h"))
+        assert queue_of_call(path, "cpu") == queue
+
+
+def test_call_stays_in_the_queue_of_a_running_worker_after_an_old_one_has_restarted(path):
+    new, old = Broker(path, durability="normal"), Broker(path, durability="normal")
+    declare(new, queue="cpu", rate="1/h")
+    declare(old, rate="1/h")
+    old.job(lambda: None, name="other", queue="cpu")
+    with new:
+        with old:
+            pass
+        assert queue_of_call(path, "cpu") == "cpu"
+
+
 def test_unknown_job_needs_a_queue(broker, enqueue):
     named = broker.jobs.named(NAME)
     with pytest.raises(QueueNotFound, match="queue="):
