@@ -23,8 +23,9 @@ class NamedProducer:
 
     def __init__(self, backend: Backend, name: str, queue: str | None = None) -> None:
         self._backend = backend
-        self._priority = backend.producer_admin.job_priority(name)
-        self.queue = backend.declare(queue or find_job_queue(backend, name), {})
+        requested = queue or find_job_queue(backend, name)
+        queue, self._priority = backend.producer_admin.job_placement(name, requested)
+        self.queue = backend.declare(queue, {})
         backend.producer_admin.job_register(self.queue.name)
 
     def put(self, bodies: Sequence[bytes], options: Any) -> list[Receipt]:  # noqa: ANN401
