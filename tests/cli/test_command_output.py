@@ -114,7 +114,7 @@ def test_output_appears_while_the_command_runs(tmp_path, env, command, configura
             text = "\n".join(processes.lines_until(process, "sent to Sentry"))
         finally:
             processes.kill(process)
-    for expected in ("charging", "a warning of embedq", "dead-lettered"):
+    for expected in ("charging", "a warning of embedq", "no further retries, dead-lettered"):
         assert text.count(expected) == 1, text
 
 
