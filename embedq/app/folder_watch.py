@@ -4,6 +4,10 @@ Each message has a dedup key derived from the file's path and content, with a 10
 key is committed with the message, so neither a crash nor a second watching process can create a
 duplicate. Before a put, the host deletes all keys of the path except the latest, so that earlier
 content counts as a change. No other state is stored, so every file is hashed again at startup.
+
+When a file is removed, its modification time is appended to its key. The next file of that path is
+then put even if it has the same content. If it also has the same time, the key is restored,
+because a handler has moved the file back or a volume has been mounted again.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from embedq.app.options import Encoder, check_flag
 from embedq.clock import SystemClock, parse_duration
-from embedq.errors import EmbedqError, invalid_value
+from embedq.errors import EmbedqError, QueueNotFound, invalid_value
 from embedq.message import Draft
 from embedq.node.settings import expand_home
 from embedq.platform.files import NO_BLOCK, NO_FOLLOW, is_in_use, is_junction, open_descriptor
@@ -113,6 +117,14 @@ class _FileState(NamedTuple):
     inode: int
 
 
+class _StoredKey(NamedTuple):
+    """The dedup key of a file, the seq of its message, and its key after a removal."""
+
+    key: str
+    seq: int
+    removed_key: str
+
+
 class _Unreadable(Exception):
     """The file cannot be turned into a message."""
 
@@ -144,6 +156,9 @@ class FolderWatch:
         #: Files that have been put or skipped, and files that are waiting for the settle time.
         self._known: dict[str, _FileState] = {}
         self._unsettled: dict[str, tuple[_FileState, float]] = {}
+        #: The keys of the files that are present, and of those whose removal is not stored yet.
+        self._keys: dict[str, _StoredKey] = {}
+        self._removed: list[_StoredKey] = []
         #: Files that each scan tries to read again. Gaining access need not change their state.
         self._denied: dict[str, _FileState] = {}
         #: The paths that the latest scan could not list or examine.
@@ -185,6 +200,8 @@ class FolderWatch:
                     with suppress(Exception):  # already logged
                         self._report_error(repr(error))
                 self._wait(failed=bool(self._last_error))
+            with suppress(EmbedqError):  # The next run cannot detect these removals.
+                self._record_removals([path for path in self._keys if _is_missing(path)])
         finally:
             self._close_watcher()
 
@@ -221,6 +238,7 @@ class FolderWatch:
         hidden = tuple(self._faults)
         self._known = {p: s for p, s in self._known.items() if p in found or p.startswith(hidden)}
         self._denied = {path: s for path, s in self._denied.items() if found.get(path) == s}
+        self._record_removals([p for p in self._keys if not (p in found or p.startswith(hidden))])
         self._has_file_in_use = False
         ready, put = self._ready(found), 0
         while ready and not self.thread.stopped:
@@ -233,6 +251,14 @@ class FolderWatch:
             self._initial_scan = False
             self._emit("folder_watched", path=self._root, count=put)
         return watch_error
+
+    def _record_removals(self, paths: list[str]) -> None:
+        """Store that files were removed. After an error, the next call stores the rest."""
+        self._removed += map(self._keys.pop, paths)
+        while batch := self._removed[:_BATCH_SIZE]:
+            with suppress(QueueNotFound):  # its keys were deleted with it
+                self._backend.admin.rename_file_keys(self.queue, list(batch))
+            del self._removed[:_BATCH_SIZE]
 
     def queue_stats(self) -> QueueStats:
         """Return the statistics of the queue, and declare it if necessary."""
@@ -334,13 +360,15 @@ class FolderWatch:
             self._denied.pop(path, None)
             read.append((file, state))
         if read:
-            keys = [(_key(file), _legacy_key(file)) for file, _ in read]
+            keys = [(_key(f), _legacy_key(f), _removed_key(f, state)) for f, state in read]
             backend.admin.keep_latest_file_keys(self.queue, keys)
         # Checked after that call, or outdated content could follow the put of another process.
         unchanged = [(file, state) for file, state in read if self._is_unchanged(file.path, state)]
         done = {file.path: state for file, state in unchanged}
         drafts = [self._draft(file) for file, _ in unchanged]
         receipts = backend.put_drafts(queue, drafts, _PUT_TIMEOUT_S) if drafts else []
+        for (file, state), receipt in zip(unchanged, receipts, strict=True):
+            self._keys[file.path] = _StoredKey(_key(file), receipt.seq, _removed_key(file, state))
         files = zip(done.items(), drafts, receipts, strict=True)
         if duplicates := [(*file, draft) for file, draft, receipt in files if receipt.duplicate]:
             self._report_repeats(duplicates)
@@ -416,6 +444,10 @@ def _key(file: WatchedFile) -> str:
     return f"file:{path[:_KEY_DIGITS]}:{file.sha256[:_KEY_DIGITS]}"
 
 
+def _removed_key(file: WatchedFile, state: _FileState) -> str:
+    return f"{_key(file)}:{state.mtime_ns}"
+
+
 def _legacy_key(file: WatchedFile) -> str:
     """Return the key in the stored data of releases up to 0.10.0."""
     return "file:" + hashlib.sha256(f"{file.path}\0{file.sha256}".encode()).hexdigest()
@@ -426,3 +458,11 @@ def _state_of(path: str) -> _FileState | None:
     if not stat.S_ISREG(found.st_mode):
         return None
     return _FileState(found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino)
+
+
+def _is_missing(path: str) -> bool:
+    """Return whether a file is known not to exist."""
+    try:
+        return _state_of(path) is None
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)

@@ -203,7 +203,7 @@ def test_unreadable_subfolder_is_reported_once_by_name(tmp_path, denied):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
-def test_file_that_arrives_again_is_logged_once(tmp_path, caplog, is_running):
+def test_file_that_returns_unchanged_is_logged_once(tmp_path, caplog, is_running):
     app = Application(tmp_path)
     app.write("remains.csv")
     path, _ = app.write("order.csv")
@@ -212,11 +212,11 @@ def test_file_that_arrives_again_is_logged_once(tmp_path, caplog, is_running):
         app.broker.join(TIMEOUT_S)
         Path(path).rename(tmp_path / "done.csv")
         if is_running:
-            app.write("order.csv")
+            (tmp_path / "done.csv").rename(path)
             app.broker.join(TIMEOUT_S)
             assert "were put before" in caplog.text
     if not is_running:
-        app.write("order.csv")
+        (tmp_path / "done.csv").rename(path)
     for _ in range(2):
         app.broker.run(burst=True)
     (warning,) = [text for text in caplog.messages if "were put before" in text]

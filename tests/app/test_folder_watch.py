@@ -143,6 +143,42 @@ def test_file_that_changes_back_is_put_once_by_a_host_and_a_client(inbox, locati
     assert handled == [hashlib.sha256(price.encode()).hexdigest() for price in prices]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_removed_file_is_put_again_only_with_a_new_modification_time(inbox, restarts):
+    broker = Broker(inbox.home / "q.db")
+    files = broker.queue("files", WatchedFile)
+    files.watch_folder(inbox.folder, settle=0)
+    handled = []
+
+    @files.consumer
+    def handle(file: WatchedFile) -> None:
+        handled.append(file.mtime)
+        Path(file.path).unlink()
+
+    def arrive(mtime: int) -> None:
+        os.utime(new := inbox.write(".order"), (mtime, mtime))
+        new.replace(inbox.folder / "order")
+
+    times = [1_000_000, 2_000_000, 2_000_000]
+    for run in [[each] for each in times] if restarts else [times]:
+        with broker:
+            for mtime in run:
+                arrive(mtime)
+                broker.join(TIMEOUT_S)
+                if not restarts:
+                    broker.join(TIMEOUT_S)  # Its scan finds the file missing.
+    assert handled == times[:2]
+
+
+def test_late_report_of_a_removal_does_not_affect_the_next_file():
+    with Broker(":memory:") as broker:
+        files, admin = broker.queue("files"), broker.holder.backend.admin
+        removal = [("file:a:1", files.put(b"", dedup_key="file:a:1").seq, "file:a:1:0")]
+        for is_late in (False, True):
+            admin.rename_file_keys("files", removal)
+            assert files.put(b"", dedup_key="file:a:1").duplicate == is_late
+
+
 def test_content_that_another_process_has_superseded_is_not_put(inbox, monkeypatch):
     def read_and_be_overtaken(watch, path, state):
         monkeypatch.setattr(module.FolderWatch, "_read", read)

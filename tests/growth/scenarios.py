@@ -186,7 +186,9 @@ def puts(d):
     d.engine.admin.extend_dedup_keys("puts", [("key", 1 << 50)])
     for key in ("file:a:1", "file:a:2"):
         d.broker.queue("puts").put(b"", dedup_key=key)
-    d.engine.admin.keep_latest_file_keys("puts", [("file:a:1", "a"), ("file:b:1", "b")])
+    d.engine.admin.keep_latest_file_keys("puts", [("file:a:1", "a", ""), ("file:b:1", "b", "")])
+    seq = d.broker.queue("puts").put(b"", dedup_key="file:c:1").seq
+    d.engine.admin.rename_file_keys("puts", [("file:c:1", seq, "file:c:1:0")])
     d.broker.queue("bounded", max_length=5).put(b"")
     dropping.put_many([b"", b""])
     d.broker.queue("unique", max_length=1).stats()

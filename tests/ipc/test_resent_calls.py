@@ -252,8 +252,12 @@ KEYED = {
         r.put(dedup_key="k", dedup_window_ms=60_000) and ["orders", [("k", 1 << 50)]]
     ),
     "keep_latest_file_keys": lambda r: (
-        r.put(dedup_key="old", dedup_window_ms=60_000) and ["orders", [("file:a:1", "old")]]
+        r.put(dedup_key="old", dedup_window_ms=60_000) and ["orders", [("file:a:1", "old", "")]]
     ),
+    "rename_file_keys": lambda r: [
+        "orders",
+        [("file:a:1", r.put(dedup_key="file:a:1", dedup_window_ms=60_000), "file:a:1:0")],
+    ],
     "feed_commit": lambda r: [*offset_group(r), r.put()],
     "import_dead_letters": lambda _: ["orders", [LETTER]],
     "import_jobs": lambda _: [[Family([ImportedJob("orders", None, LETTER, Journal(1))])]],

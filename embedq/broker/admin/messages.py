@@ -10,7 +10,7 @@ from embedq.broker.maintenance.purge import cancel_messages, purge_group, purge_
 from embedq.broker.producer_admin.base import AdminBase, non_idempotent, recorded
 from embedq.broker.settlement.settle import settle_by_seq
 from embedq.envelope.ids import SEQ_MAX
-from embedq.storage.ops.messages import ExtendDedupKeys, KeepLatestFileKeys
+from embedq.storage.ops.messages import ExtendDedupKeys, KeepLatestFileKeys, RenameFileKeys
 from embedq.storage.rows import Stored
 
 
@@ -79,6 +79,10 @@ class MessageAdmin(AdminBase):
         self._engine.writer.run(StoreOnlyTask(op := ExtendDedupKeys(self._queue(queue).id, keys)))
         return list(op.extended)
 
-    def keep_latest_file_keys(self, queue: str, keys: list[tuple[str, str]]) -> None:
+    def keep_latest_file_keys(self, queue: str, keys: list[tuple[str, str, str]]) -> None:
         """Forget the earlier contents of watched files. See `KeepLatestFileKeys`."""
         self._engine.writer.run(StoreOnlyTask(KeepLatestFileKeys(self._queue(queue).id, keys)))
+
+    def rename_file_keys(self, queue: str, keys: list[tuple[str, int, str]]) -> None:
+        """Record that watched files were removed. See `RenameFileKeys`."""
+        self._engine.writer.run(StoreOnlyTask(RenameFileKeys(self._queue(queue).id, keys)))

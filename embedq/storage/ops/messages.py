@@ -259,22 +259,48 @@ class ExtendDedupKeys(Op, msgspec.Struct):
 class KeepLatestFileKeys(Op, msgspec.Struct):
     """Delete the dedup keys of each watched path, except that of its latest message.
 
-    A key has the form `file:PATH:CONTENT`. `keys` pairs that of each file's current content with
-    the key that releases up to 0.10.0 stored for it, which is renamed if the path has no other.
+    A key has the form `file:PATH:CONTENT`. For each file, `keys` has the key of its current
+    content and two keys that are renamed to it: the one that releases up to 0.10.0 stored, if the
+    path has no other, and the one that `RenameFileKeys` stored when this same file was removed.
     """
 
     queue: int
-    keys: list[tuple[str, str]]
+    keys: list[tuple[str, str, str]]
 
     def execute(self, tx: Transaction) -> None:
-        for key, legacy_key in self.keys:
-            path = key.rpartition(":")[0]
-            bounds = (f"{path}:", f"{path};")  # ";" follows ":"
-            stored = sorted(tx.execute(DEDUP_IN_RANGE, (self.queue, *bounds)).fetchall())
+        for key, legacy_key, removed_key in self.keys:
+            stored = _keys_of_path(tx, self.queue, key)
             if not stored:
                 tx.execute(DEDUP_RENAME, (key, self.queue, legacy_key))
             for _, earlier in stored[:-1]:
                 tx.execute(DEDUP_DELETE, (self.queue, earlier))
+            if stored and stored[-1][1] == removed_key:
+                tx.execute(DEDUP_RENAME, (key, self.queue, removed_key))
+
+
+class RenameFileKeys(Op, msgspec.Struct):
+    """Rename the dedup keys of removed files, so that their content can be put again.
+
+    `keys` has each key, the seq of its message and its new name. A key that refers to another
+    message is unchanged, because another process has already put the next file.
+    """
+
+    queue: int
+    keys: list[tuple[str, int, str]]
+
+    def execute(self, tx: Transaction) -> None:
+        for key, seq, removed_key in self.keys:
+            seqs = {name: each for each, name in _keys_of_path(tx, self.queue, key)}
+            if seqs.get(key) == seq:
+                tx.execute(DEDUP_DELETE, (self.queue, removed_key))
+                tx.execute(DEDUP_RENAME, (removed_key, self.queue, key))
+
+
+def _keys_of_path(tx: Transaction, queue: int, key: str) -> list[tuple[int, str]]:
+    """Return the seqs and keys that are stored for the path of a file's key, oldest first."""
+    path = key.rpartition(":")[0]
+    bounds = (f"{path}:", f"{path};")  # ";" follows ":"
+    return sorted(tx.execute(DEDUP_IN_RANGE, (queue, *bounds)).fetchall())
 
 
 class SetExpiry(Op, msgspec.Struct):
