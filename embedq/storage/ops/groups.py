@@ -61,6 +61,7 @@ class DeclareGroup(Op, msgspec.Struct):
         if self.only_unsettled:
             settled += self._exclude_settled(tx, id_)
         tx.execute(sql.META_DELETE, (_removal_key(self.queue, self.name),))
+        _adopt_dead_letters(tx, self.queue, self.name, id_)
         row = GroupRow(id_, self.queue, self.name, self.floor, settled)
         self.row = replace(row)
         tx.catalogue.add_group(row)
@@ -98,9 +99,9 @@ def _removal_key(queue: int, name: str) -> str:
     return f"{sql.REMOVED_NAME}{queue}:{name}"
 
 
-def _removal_keys(queue: int) -> dict[str, str]:
+def _removal_keys(queue: int, prefix: str = sql.REMOVED_NAME) -> dict[str, str]:
     """Return the bounds of a queue's keys. ";" is the character after ":"."""
-    return {"low": _removal_key(queue, ""), "high": f"{sql.REMOVED_NAME}{queue};"}
+    return {"low": f"{prefix}{queue}:", "high": f"{prefix}{queue};"}
 
 
 def was_removed(db: Connection, queue: int, name: str) -> bool:
@@ -109,8 +110,38 @@ def was_removed(db: Connection, queue: int, name: str) -> bool:
 
 
 def forget_removed_names(tx: Transaction, queue: int) -> None:
-    """Delete the records of a queue's removed groups."""
-    tx.execute("DELETE FROM meta WHERE key>:low AND key<:high", _removal_keys(queue))
+    """Delete the records of a queue's removed groups, and of those that an import named."""
+    for prefix in (sql.REMOVED_NAME, sql.IMPORTED_NAME):
+        tx.execute("DELETE FROM meta WHERE key>:low AND key<:high", _removal_keys(queue, prefix))
+
+
+def imported_group_id(tx: Transaction, queue: int, name: str) -> int:
+    """Return the group id for imported dead letters, without creating the group.
+
+    A missing group gets the id of a removed group, until `DeclareGroup` creates it.
+    """
+    if (row := tx.catalogue.find_group(queue, name)) is not None:
+        return row.id
+    key = _import_key(queue, name)
+    if found := tx.execute(sql.META_GET, (key,)).fetchall():
+        return int(found[0][0])
+    id_ = tx.execute(GROUP_ADD, (queue, name, 0, 0)).lastrowid
+    assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+    delete_group(tx, id_)
+    tx.execute(sql.META_SET, (key, id_))
+    return id_
+
+
+def _adopt_dead_letters(tx: Transaction, queue: int, name: str, group: int) -> None:
+    """Give a new group the dead letters that were imported for its name."""
+    key = _import_key(queue, name)
+    for (reserved,) in tx.execute(sql.META_GET, (key,)).fetchall():
+        tx.execute("UPDATE dead SET grp=? WHERE queue=? AND grp=?", (group, queue, reserved))
+        tx.execute(sql.META_DELETE, (key,))
+
+
+def _import_key(queue: int, name: str) -> str:
+    return f"{sql.IMPORTED_NAME}{queue}:{name}"
 
 
 class RecordRemovedName(Op, msgspec.Struct):
