@@ -127,6 +127,27 @@ def test_executors_work_if_gevent_patches_after_a_memory_broker_has_opened():
     assert result.stdout == "[1, 2]\n", result.stderr
 
 
+ASYNC_UNDER_GEVENT = f"""
+{GEVENT}
+import sys
+from embedq import Broker, UsageError
+async def work(): pass
+for declare in (Broker.job, Broker.on_worker_stop):
+    broker = Broker(sys.argv[1])
+    declare(broker, work)
+    try:
+        broker.start()
+    except UsageError as error:
+        print("gevent" in error.message)
+    broker.stop()
+"""
+
+
+def test_start_refuses_async_jobs_and_hooks_under_gevent(path):
+    result = run([sys.executable, "-c", ASYNC_UNDER_GEVENT, path], capture_output=True, text=True)
+    assert result.stdout == "True\nTrue\n", result.stderr
+
+
 WSGI = """
 from embedq import Broker
 jobs = Broker("q.db").queue("jobs")
