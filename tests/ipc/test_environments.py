@@ -148,6 +148,22 @@ def test_start_refuses_async_jobs_and_hooks_under_gevent(path):
     assert result.stdout == "True\nTrue\n", result.stderr
 
 
+ASYNC_WITH_NATIVE_THREADS = """
+from gevent import monkey; monkey.patch_all(thread=False, queue=False)
+from embedq import Broker
+broker = Broker(":memory:")
+@broker.job
+async def work(): return 1
+with broker:
+    print(work.enqueue().result(20))
+"""
+
+
+def test_async_job_runs_if_gevent_leaves_threads_unpatched():
+    result = run([sys.executable, "-c", ASYNC_WITH_NATIVE_THREADS], capture_output=True, text=True)
+    assert (result.stdout, result.stderr) == ("1\n", "")
+
+
 WSGI = """
 from embedq import Broker
 jobs = Broker("q.db").queue("jobs")

@@ -45,13 +45,6 @@ _SIOCGIFADDR: Final = 0x8915
 _SO_NWRITE: Final = 0x1024
 
 
-def new_background_loop() -> asyncio.AbstractEventLoop:
-    """Return an event loop for another thread, without affecting the handling of signals."""
-    import asyncio  # noqa: PLC0415  # slow to import
-
-    return asyncio.new_event_loop()
-
-
 def new_poller() -> Poller:
     """Return a poller that gevent can patch, and that accepts descriptors above 1023."""
     return select.poll()

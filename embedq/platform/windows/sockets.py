@@ -8,7 +8,6 @@ import select
 import socket
 import struct
 import sys
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -58,18 +57,6 @@ class _SelectPoller:
         for fd in (*writers, *failed):
             ready[fd] = ready.get(fd, 0) | WRITABLE
         return list(ready.items())
-
-
-def new_background_loop() -> asyncio.AbstractEventLoop:
-    """Create it on another thread. On the main thread, it would replace the signal wakeup fd."""
-    import asyncio  # noqa: PLC0415  # slow to import
-
-    if threading.current_thread() is not threading.main_thread():
-        return asyncio.new_event_loop()
-    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415
-
-    with ThreadPoolExecutor(1) as executor:
-        return executor.submit(asyncio.new_event_loop).result()
 
 
 def new_poller() -> Poller:

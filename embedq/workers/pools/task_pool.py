@@ -13,6 +13,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from time import perf_counter
@@ -21,7 +22,6 @@ from typing import Any, Final
 from embedq.broker.core import HANDLER_OF
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease
-from embedq.platform.sockets import new_background_loop
 from embedq.support.executors import add_fallback_executor
 from embedq.telemetry.propagation import context_without
 from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
@@ -594,13 +594,22 @@ class LoopThread:
     """A background event loop for applications that do not provide one."""
 
     def __init__(self) -> None:
-        self.loop = new_background_loop()
-        add_fallback_executor(self.loop)
         self._stopping = False
+        self._created: Future[None] = Future()
         self._thread = threading.Thread(target=self._run, name="embedq-loop", daemon=True)
         self._thread.start()
+        self._created.result()
 
     def _run(self) -> None:
+        try:
+            # A selector of gevent works only in the thread that has created it. On
+            # Windows, a loop that the main thread creates would replace the signal wakeup fd.
+            self.loop = asyncio.new_event_loop()
+            add_fallback_executor(self.loop)
+        except BaseException as error:  # noqa: BLE001 - raised by the constructor
+            self._created.set_exception(error)
+            return
+        self._created.set_result(None)
         asyncio.set_event_loop(self.loop)
         try:
             run_with_restart(self._run_until_stopped)
