@@ -16,6 +16,7 @@ from embedq.storage.read.ranges import Range, count_within, delivered
 from embedq.storage.rows import EXCLUDED, GroupRow
 
 GROUP_ADD = f"INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?){RETURNING_ID}"
+_GROUP_ADD_WITH_ID = "INSERT INTO consumer_group(id,queue,name,floor,settled) VALUES (?,?,?,?,?)"
 _IN_SPAN = f"FROM msg {NOT_INDEXED} WHERE seq>:after AND seq<=:upto AND queue=:queue"
 _FIRST_AWAITED = f"SELECT seq {_IN_SPAN} AND {sql.AWAITED} ORDER BY seq LIMIT 1"
 _LAST_SETTLED = (
@@ -56,12 +57,10 @@ class DeclareGroup(Op, msgspec.Struct):
             self.row = replace(row)
             return
         settled = count_within(tx.connection, self.queue, self.spans, 0, self.floor)
-        id_ = tx.execute(GROUP_ADD, (self.queue, self.name, self.floor, settled)).lastrowid
-        assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+        id_ = _add_group(tx, self.queue, self.name, self.floor, settled)
         if self.only_unsettled:
             settled += self._exclude_settled(tx, id_)
         tx.execute(sql.META_DELETE, (_removal_key(self.queue, self.name),))
-        _adopt_dead_letters(tx, self.queue, self.name, id_)
         row = GroupRow(id_, self.queue, self.name, self.floor, settled)
         self.row = replace(row)
         tx.catalogue.add_group(row)
@@ -118,26 +117,30 @@ def forget_removed_names(tx: Transaction, queue: int) -> None:
 def imported_group_id(tx: Transaction, queue: int, name: str) -> int:
     """Return the group id for imported dead letters, without creating the group.
 
-    A missing group gets the id of a removed group, until `DeclareGroup` creates it.
+    The id of a missing group is reserved until `DeclareGroup` creates it.
     """
     if (row := tx.catalogue.find_group(queue, name)) is not None:
         return row.id
     key = _import_key(queue, name)
     if found := tx.execute(sql.META_GET, (key,)).fetchall():
         return int(found[0][0])
-    id_ = tx.execute(GROUP_ADD, (queue, name, 0, 0)).lastrowid
-    assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+    id_ = _add_group(tx, queue, name, 0, 0)
     delete_group(tx, id_)
     tx.execute(sql.META_SET, (key, id_))
     return id_
 
 
-def _adopt_dead_letters(tx: Transaction, queue: int, name: str, group: int) -> None:
-    """Give a new group the dead letters that were imported for its name."""
+def _add_group(tx: Transaction, queue: int, name: str, floor: int, settled: int) -> int:
+    """Insert a group, with the id that an import has reserved for it if there is one."""
     key = _import_key(queue, name)
-    for (reserved,) in tx.execute(sql.META_GET, (key,)).fetchall():
-        tx.execute("UPDATE dead SET grp=? WHERE queue=? AND grp=?", (group, queue, reserved))
+    if found := tx.execute(sql.META_GET, (key,)).fetchall():
+        reserved = int(found[0][0])
+        tx.execute(_GROUP_ADD_WITH_ID, (reserved, queue, name, floor, settled))
         tx.execute(sql.META_DELETE, (key,))
+        return reserved
+    id_ = tx.execute(GROUP_ADD, (queue, name, floor, settled)).lastrowid
+    assert id_ is not None  # noqa: S101  # an INSERT has a rowid
+    return id_
 
 
 def _import_key(queue: int, name: str) -> str:
