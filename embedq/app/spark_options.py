@@ -36,6 +36,7 @@ def build_spark_options(
         )
     holder.open_queue(queue)
     holder.node.wait_until_served()
+    holder.keep_open()  # Spark needs a host, but cannot start one.
     options: dict[str, str | None] = {"endpoint": settings.path, "queue": queue}
     if settings.location.is_remote:
         options["keys"] = settings.keys

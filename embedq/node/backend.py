@@ -384,6 +384,11 @@ class BackendHolder:
             )
             self._finalizer.atexit = False
 
+    def keep_open(self) -> None:
+        """Keep the open client, and with it failover, even if this holder is garbage collected."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+
     def _check_open_brokers(self) -> None:
         """Collect the dropped brokers of a database if it has many, and warn if many remain.
 
@@ -677,9 +682,9 @@ def _on_collected(
 ) -> None:
     """Close the client of a collected holder, unless it delivers events. Never blocks.
 
-    A host stays open, because other brokers may depend on it. A database has only one.
+    A host or the client that has started it stays open, because other brokers may depend on it.
     """
-    if pid == os.getpid() and client.host is None and subscriptions.is_empty:
+    if pid == os.getpid() and not client.has_started_host and subscriptions.is_empty:
         _open_brokers.pop(key, None)
         client.close_in_background()
 

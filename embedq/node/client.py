@@ -211,6 +211,11 @@ class Client:
         return started if isinstance(started, Host) else None
 
     @property
+    def has_started_host(self) -> bool:
+        """Whether this client has started the host, in this process or as a sidecar."""
+        return self._failover is not None and self._failover.host is not None
+
+    @property
     def route(self) -> str:
         """The name of the route to the host. A worker's own sidecar counts as that worker."""
         started = None if self._failover is None else self._failover.host
@@ -329,7 +334,7 @@ class Client:
         # Closing would release the messages that the application may still settle by their ids.
         while self._has_unexpired_lease():
             time.sleep(_LEASE_POLL_S)
-        if self.host is None:  # It may have taken over meanwhile.
+        if not self.has_started_host:  # It may have taken over meanwhile.
             try:
                 self.close()
             except Exception:

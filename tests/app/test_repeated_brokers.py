@@ -3,12 +3,14 @@
 import gc
 import sys
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
 from embedq import Broker, EmbedqError, InvalidOption
 from embedq.node import backend
 from embedq.node.client import Client
+from embedq.node.sidecar_launcher import SidecarProcess
 from tests.polling import wait_until
 
 DECORATORS = {"job": "@broker.job", "consumer": "@broker.queue('q').consumer"}
@@ -169,6 +171,24 @@ def test_dead_letters_and_deliveries_keep_their_client_open(host, closing):
 def test_event_listener_keeps_its_client_open(host, closing, stack):
     client = Broker(host.holder.path)
     client.on("dead", print)
+    stack.callback(client.holder.node.close)
+    del client
+    gc.collect()
+    assert closing == []
+
+
+def test_spark_options_keep_their_client_open(host, closing, stack):
+    client = Broker(host.holder.path)
+    client.queue("q").spark_options()
+    stack.callback(client.holder.node.close)
+    del client
+    gc.collect()
+    assert closing == []
+
+
+def test_client_that_has_started_a_sidecar_stays_open(host, closing, stack):
+    client = Broker(host.holder.path)
+    client.holder.node._failover.host = Mock(spec=SidecarProcess)
     stack.callback(client.holder.node.close)
     del client
     gc.collect()
