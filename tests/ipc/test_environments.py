@@ -148,6 +148,26 @@ def test_start_refuses_async_jobs_and_hooks_under_gevent(path):
     assert result.stdout == "True\nTrue\n", result.stderr
 
 
+RUN_UNDER_GEVENT = f"""
+{GEVENT}
+from embedq import Broker
+broker = Broker(":memory:")
+@broker.on_worker_start
+async def prepare(): print("hook")
+@broker.job
+async def work():
+    print("job")
+    broker.stop()
+work.enqueue()
+broker.run()
+"""
+
+
+def test_run_accepts_async_handlers_under_gevent_without_a_server():
+    result = run([sys.executable, "-c", RUN_UNDER_GEVENT], capture_output=True, text=True)
+    assert (result.stdout, result.returncode) == ("hook\njob\n", 0), result.stderr
+
+
 ASYNC_WITH_NATIVE_THREADS = """
 from gevent import monkey; monkey.patch_all(thread=False, queue=False)
 from embedq import Broker

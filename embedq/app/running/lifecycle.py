@@ -248,7 +248,7 @@ class Lifecycle:
                 node.set_consumers(self._consumers, manager.has_consumers)
                 _running[self] = self._owner
                 if signals is not None:  # before the first handler, which may call `stop`
-                    manager.request_stop = self.request_stop
+                    self._configure_for_run(manager)
                 self._state = State.CALLING_HOOKS
             self.warn_about_old_handlers()
             with manager.keep_loop():
@@ -267,6 +267,19 @@ class Lifecycle:
         finally:
             if is_mine and not started:
                 self._undo_start(manager)
+
+    def _configure_for_run(self, manager: ConsumerManager) -> None:
+        manager.request_stop = self.request_stop
+        manager.can_share_thread = not self._may_serve()
+
+    def _may_serve(self) -> bool:
+        """Return whether this process may run a server's event loop, now or after a failover."""
+        settings = self._holder.pinned_settings
+        if self.listeners is not None:
+            return True
+        location = settings.location
+        is_client = location.is_remote or settings.sidecar or settings.role == "client"
+        return not (location.is_memory or is_client)
 
     def _check_threads_can_start(self) -> None:
         """Fail before the start hooks if Python would refuse the threads of the consumers."""
