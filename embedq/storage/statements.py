@@ -278,8 +278,6 @@ INTACT_IN_BOOT = "intact_in_boot"
 REMOVED_GROUP = "removed_group:"
 #: Prefix of the meta keys "<queue>:<name>" that hold the id of a removed group.
 REMOVED_NAME = "removed_name:"
-#: Prefix of the meta keys "<queue>:<name>" with the id of a missing group's imported dead letters.
-IMPORTED_NAME = "imported_name:"
 #: Prefix of the meta key with the highest seq that a queue's removed last group had settled.
 HANDLED = "handled:"
 #: Prefix of the meta keys "<id>:<name>" that hold the id of a deleted queue whose keys remain.

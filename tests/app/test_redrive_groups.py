@@ -126,25 +126,6 @@ def test_imported_letters_reach_each_group_once(location, tmp_path, order):
         assert (queue.stats().stored, len(queue.dead)) == (0, 0)
 
 
-def test_import_adds_no_group_to_a_queue_that_is_in_use(location, tmp_path):
-    old, file = tmp_path / "old.db", tmp_path / "dead.jsonl"
-    with Broker(old) as broker:
-        fail_in(broker, {"mail", "audit"})
-    with Broker(location) as broker:
-        broker.queue("orders", int).group("billing", start="beginning")
-    command(old, "export", "--dead", "-o", file)
-    assert "created group" not in command(location, "import", file)
-    with Broker(location) as broker:
-        queue = broker.queue("orders", int)
-        queue.put(1)
-        assert drain(queue, "billing") == [1]
-        assert (queue.stats().stored, len(queue.dead)) == (0, 2)
-        queue.group("mail", start="beginning")
-        assert len(queue.dead.list(group="mail")) == 1
-        queue.dead.redrive(all=True)
-        assert received(queue) == {"billing": [7], "mail": [7]}
-
-
 def test_imported_letter_that_fails_again_returns_only_to_its_group(tmp_path, path):
     with Broker(tmp_path / "old.db") as broker:
         fail_in(broker, {"mail"})

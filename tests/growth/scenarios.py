@@ -345,7 +345,6 @@ def dead_letters(d):
         error=None,
     )
     d.engine.admin.import_dead_letters("dead", [letter, replace(letter, group="imported")])
-    d.engine.admin.imply_group("dead", "imported")
     queue.group("imported", start="end")
     queue.dead.redrive(all=True, limit=4)
     queue.dead.purge(all=True)

@@ -9,14 +9,14 @@ import msgspec
 from embedq.broker.core import Core, ExclusiveCompositeTask, StoreOnlyTask
 from embedq.broker.puts.encoding import body_too_large, check_batch, row_from_draft, truncate_text
 from embedq.broker.puts.put import BoundedPut, RowsPut, needs_recount, queue_full
-from embedq.broker.queues.registry import ensure_group, find_group, get_queue
+from embedq.broker.queues.registry import ensure_group, get_queue
 from embedq.broker.state import GroupUse, QueueState
 from embedq.envelope.lifecycle import Outcome, Reason
 from embedq.message import AttemptRecord, Draft, ErrorInfo
-from embedq.names import check_group_name
 from embedq.storage.ops import AddDeadLetters, NewDeadLetter, Op
 from embedq.storage.ops.imported_journals import AddJournals, NewFamily, NewJournal
 from embedq.storage.read.exported_journals import Journal
+from embedq.storage.rows import NO_GROUP
 from embedq.storage.writer import Task
 
 
@@ -135,21 +135,16 @@ class _AddLettersTask(Task):
 def _add_letters(
     engine: Core, queue: QueueState, letters: Sequence[ImportedLetter]
 ) -> AddDeadLetters:
-    """Return the operation for dead letters.
-
-    Their groups are created only until the application has one of its own in the queue. After
-    that, an additional group would keep every message, although nothing may consume it.
-    """
-    is_in_use = any(g.hold_ms is None and g.use <= GroupUse.DECLARED for g in list(queue.groups))
-    for name in dict.fromkeys(letter.group for letter in letters if letter.group is not None):
-        check_group_name(name)
-        if not is_in_use or find_group(queue, name) is not None:  # It refuses an offset group.
-            ensure_group(engine, queue, name, "auto", GroupUse.IMPLIED)
+    """Return the operation for dead letters, after creating their groups."""
+    names = dict.fromkeys(letter.group for letter in letters if letter.group is not None)
+    groups = {
+        name: ensure_group(engine, queue, name, "auto", GroupUse.IMPLIED).id for name in names
+    }
     now = engine.now_ms()
     rows = [
         NewDeadLetter(
             row_from_draft(letter.message, now),
-            letter.group,
+            NO_GROUP if letter.group is None else groups[letter.group],
             letter.put_at,
             letter.died_at,
             letter.reason,

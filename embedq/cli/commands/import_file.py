@@ -206,7 +206,7 @@ class _Importer:
                 else:
                     self._put(backend, queue, [each for each in part if each.letter is None])
                     self._add_letters(backend, queue, _letters(part))
-            self._report_new_groups(backend, queue.name, known, _letters(new))
+            self._report_new_groups(queue.name, known, _letters(new))
 
     def _declare(self, backend: Backend, name: str, *, is_job: bool) -> QueueHandle:
         queue: QueueHandle = backend.declare(name, {})
@@ -250,11 +250,9 @@ class _Importer:
             self._counts.update(dead_letters=added, duplicates=len(letters) - added)
 
     def _report_new_groups(
-        self, backend: Backend, queue: str, known: set[str | None], letters: list[ImportedLetter]
+        self, queue: str, known: set[str | None], letters: list[ImportedLetter]
     ) -> None:
-        missing = {str(each.group) for each in letters if each.group not in known}
-        groups = backend.admin.info(queue).groups if missing else ()
-        for group in sorted(missing.intersection(each.name for each in groups)):
+        for group in sorted({str(each.group) for each in letters if each.group not in known}):
             if group != "default" or len(known) > 1:
                 output.note(
                     f"warning: created group {group!r} in queue {queue!r} for its dead "

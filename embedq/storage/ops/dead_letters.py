@@ -23,7 +23,6 @@ from embedq.storage.dialect import (
     replace,
 )
 from embedq.storage.ops.base import Op, Transaction
-from embedq.storage.ops.groups import imported_group_id
 from embedq.storage.ops.job_failures import move_failures, record_failure
 from embedq.storage.ops.jobs import record_redrive
 from embedq.storage.ops.messages import (
@@ -280,11 +279,10 @@ class NewDeadLetter(NamedTuple):
     """A dead letter that was never a message of this database.
 
     The letters that several groups had of one message share an `origin_key`, which is a dedup key.
-    `group` is a name, which need not exist, or None.
     """
 
     message: Row
-    group: str | None
+    group: int
     put_at: int
     died: int
     reason: Reason
@@ -308,12 +306,11 @@ class AddDeadLetters(Op, msgspec.Struct):
 
     def execute(self, tx: Transaction) -> None:
         self.seqs, self.stored = [], []
-        for position, (row, group_name, put_at, *failure, origin_key) in enumerate(self.letters):
+        for position, (row, group, put_at, *failure, origin_key) in enumerate(self.letters):
             known = tx.execute(DEDUP_FIND, (self.queue, row.dedup_key, self.now)).fetchone()
             if known or self.queue not in tx.catalogue.queues:
                 self.seqs.append(known[0] if known else 0)
                 continue
-            group = imported_group_id(tx, self.queue, group_name) if group_name else NO_GROUP
             seq = self._shared_seq(tx, origin_key, group) or tx.take_seqs(1)
             for name in filter(None, (row.dedup_key, origin_key)):
                 tx.execute(DEDUP_SET, (self.queue, name, seq, row.dedup_until))

@@ -16,7 +16,6 @@ from embedq.storage.read.ranges import Range, count_within, delivered
 from embedq.storage.rows import EXCLUDED, GroupRow
 
 GROUP_ADD = f"INSERT INTO consumer_group(queue,name,floor,settled) VALUES (?,?,?,?){RETURNING_ID}"
-_GROUP_ADD_WITH_ID = "INSERT INTO consumer_group(id,queue,name,floor,settled) VALUES (?,?,?,?,?)"
 _IN_SPAN = f"FROM msg {NOT_INDEXED} WHERE seq>:after AND seq<=:upto AND queue=:queue"
 _FIRST_AWAITED = f"SELECT seq {_IN_SPAN} AND {sql.AWAITED} ORDER BY seq LIMIT 1"
 _LAST_SETTLED = (
@@ -57,7 +56,8 @@ class DeclareGroup(Op, msgspec.Struct):
             self.row = replace(row)
             return
         settled = count_within(tx.connection, self.queue, self.spans, 0, self.floor)
-        id_ = _add_group(tx, self.queue, self.name, self.floor, settled)
+        id_ = tx.execute(GROUP_ADD, (self.queue, self.name, self.floor, settled)).lastrowid
+        assert id_ is not None  # noqa: S101  # an INSERT has a rowid
         if self.only_unsettled:
             settled += self._exclude_settled(tx, id_)
         tx.execute(sql.META_DELETE, (_removal_key(self.queue, self.name),))
@@ -98,9 +98,9 @@ def _removal_key(queue: int, name: str) -> str:
     return f"{sql.REMOVED_NAME}{queue}:{name}"
 
 
-def _removal_keys(queue: int, prefix: str = sql.REMOVED_NAME) -> dict[str, str]:
+def _removal_keys(queue: int) -> dict[str, str]:
     """Return the bounds of a queue's keys. ";" is the character after ":"."""
-    return {"low": f"{prefix}{queue}:", "high": f"{prefix}{queue};"}
+    return {"low": _removal_key(queue, ""), "high": f"{sql.REMOVED_NAME}{queue};"}
 
 
 def was_removed(db: Connection, queue: int, name: str) -> bool:
@@ -109,42 +109,8 @@ def was_removed(db: Connection, queue: int, name: str) -> bool:
 
 
 def forget_removed_names(tx: Transaction, queue: int) -> None:
-    """Delete the records of a queue's removed groups, and of those that an import named."""
-    for prefix in (sql.REMOVED_NAME, sql.IMPORTED_NAME):
-        tx.execute("DELETE FROM meta WHERE key>:low AND key<:high", _removal_keys(queue, prefix))
-
-
-def imported_group_id(tx: Transaction, queue: int, name: str) -> int:
-    """Return the group id for imported dead letters, without creating the group.
-
-    The id of a missing group is reserved until `DeclareGroup` creates it.
-    """
-    if (row := tx.catalogue.find_group(queue, name)) is not None:
-        return row.id
-    key = _import_key(queue, name)
-    if found := tx.execute(sql.META_GET, (key,)).fetchall():
-        return int(found[0][0])
-    id_ = _add_group(tx, queue, name, 0, 0)
-    delete_group(tx, id_)
-    tx.execute(sql.META_SET, (key, id_))
-    return id_
-
-
-def _add_group(tx: Transaction, queue: int, name: str, floor: int, settled: int) -> int:
-    """Insert a group, with the id that an import has reserved for it if there is one."""
-    key = _import_key(queue, name)
-    if found := tx.execute(sql.META_GET, (key,)).fetchall():
-        reserved = int(found[0][0])
-        tx.execute(_GROUP_ADD_WITH_ID, (reserved, queue, name, floor, settled))
-        tx.execute(sql.META_DELETE, (key,))
-        return reserved
-    id_ = tx.execute(GROUP_ADD, (queue, name, floor, settled)).lastrowid
-    assert id_ is not None  # noqa: S101  # an INSERT has a rowid
-    return id_
-
-
-def _import_key(queue: int, name: str) -> str:
-    return f"{sql.IMPORTED_NAME}{queue}:{name}"
+    """Delete the records of a queue's removed groups."""
+    tx.execute("DELETE FROM meta WHERE key>:low AND key<:high", _removal_keys(queue))
 
 
 class RecordRemovedName(Op, msgspec.Struct):
