@@ -11,6 +11,7 @@ from embedq.storage.database import Connection
 from embedq.storage.dialect import EMPTY_BLOB, lookup
 from embedq.storage.ops.workflows import NO_OUTCOME
 from embedq.storage.read import jobs as job_queries, journal, reopening
+from embedq.storage.read.workflows import NOT_TIMEOUT_SLEEP
 from embedq.storage.rows import DeadRow
 from embedq.storage.workflow_tracker import set_state
 
@@ -19,6 +20,8 @@ _REPEAT: Final = (
     "turn=CASE WHEN turn IS NOT NULL THEN 0 END WHERE id=?"
 )
 _DELETE: Final = "DELETE FROM job_wait WHERE id=?"
+#: The asyncio timeout around a reopened wait starts again, like the wait's own timeout.
+_RESTART_TIMEOUTS: Final = f"DELETE FROM job_wait WHERE seq=? AND NOT ({NOT_TIMEOUT_SLEEP})"
 _NAMED: Final = "WHERE seq=:seq AND name=:name"
 #: A repeated step keeps its turn in a discarded error with the number of a result, which is 0.
 _KEEP_TURN: Final = f"""
@@ -51,6 +54,7 @@ def redrive_parents(db: Connection, old: int, new: int, *, by_operator: bool) ->
             if not (by_operator and is_failed and reopening.can_reopen(db, parent, wait)):
                 continue
             db.execute(_REPEAT, (wait,))
+            db.execute(_RESTART_TIMEOUTS, (parent,))
             reopened.add(wait)
         db.execute(
             f"UPDATE job_child SET {NO_OUTCOME} WHERE wait=? AND position=?", (wait, position)
@@ -104,6 +108,8 @@ def redrive_journal(
         steps = steps + [step for step in failures.steps if step[0] in names]
     for each in waits:
         db.execute(_REPEAT if each.kind == "gather" else _DELETE, (each.id,))
+    if waits:
+        db.execute(_RESTART_TIMEOUTS, (seq,))
     code = journal.get_state(db, seq).code
     if accepts_changes:
         code = msgspec.structs.replace(code, python="", functions=[], is_accepted=True)

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from embedq import Broker, RetryPolicy, asleep, astep, await_for, current_job, step
+from embedq import Broker, RetryPolicy, agather, asleep, astep, await_for, current_job, sleep, step
 from embedq.jobs.workflows import task_scheduler, turns
 from tests.jobs.workflows.conftest import Service
 from tests.jobs.workflows.simulated_work import work_for
@@ -258,6 +258,28 @@ def test_asyncio_timeout_does_not_outlast_its_wait(app, box):
     box.advance("5h")
     handle.signal("stop", 7)
     assert handle.result() == 7
+
+
+@pytest.mark.parametrize("redriven", ["parent", "child"])
+def test_redrive_that_reopens_a_gather_restarts_its_asyncio_timeout(app, box, redriven):
+    service, children = Service(failures=1), []
+
+    @app.job(retry=RetryPolicy(max_attempts=1))
+    def child():
+        children.append(current_job().id)
+        service()
+        sleep("work", "30m")
+
+    @app.job
+    async def job():
+        await with_timeout(agather("children", [child.call()]), 3600)
+
+    handle = job.enqueue()
+    box.advance("1d")
+    if redriven == "child":
+        app.jobs.redrive(children)
+    app.jobs.redrive([handle.id])
+    assert handle.result() is None
 
 
 def test_asyncio_timeout_that_does_not_cancel_a_wait_does_not_fail_the_job(app, box):
