@@ -23,6 +23,8 @@ from embedq.support import awaiting
 
 #: How much of a wait's name is part of the name of the sleep.
 _NAME_CHARS: Final = 40
+#: A wait's own timeout starts at the suspension, so it ends a little after an equal one of asyncio.
+_SAME_TIMEOUT_MS: Final = 10_000
 
 
 def timeout_sleeps(waits: Waits, busy: Iterable[Busy], parked: list[Parked]) -> list[Opening]:
@@ -59,9 +61,13 @@ def timeout_sleeps(waits: Waits, busy: Iterable[Busy], parked: list[Parked]) -> 
 
 
 def _resumes_within(requests: list[WaitRequest], seconds: float) -> bool:
-    """Return whether the duration of a wait ends it before the timeout."""
+    """Return whether the duration of a wait ends it before the timeout, or expires with it."""
     limit_ms = to_ms(max(seconds, 0))
-    return any(each.timeout_ms is not None and each.timeout_ms < limit_ms for each in requests)
+    return any(
+        each.timeout_ms < limit_ms + (0 if each.kind == "sleep" else _SAME_TIMEOUT_MS)
+        for each in requests
+        if each.timeout_ms is not None
+    )
 
 
 def _limited_waits(

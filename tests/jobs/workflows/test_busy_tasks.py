@@ -282,6 +282,17 @@ def test_redrive_that_reopens_a_gather_restarts_its_asyncio_timeout(app, box, re
     assert handle.result() is None
 
 
+def test_wait_with_the_same_timeout_as_asyncio_expires(app, box):
+    @app.job
+    async def job():
+        try:
+            await with_timeout(await_for("approved", timeout="1h"), 3600)
+        except TimeoutError:
+            return "expired"
+
+    assert job.enqueue().result() == "expired"
+
+
 def test_asyncio_timeout_that_does_not_cancel_a_wait_does_not_fail_the_job(app, box):
     @app.job
     async def job():
