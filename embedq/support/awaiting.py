@@ -311,9 +311,14 @@ def cancelling_timeout(task: Task[Any]) -> Timer | None:
     return min((each for each in found if each and each.when()), key=due, default=None)
 
 
+def timer_handle(timer: Timer) -> object:
+    """Return the loop's handle of a timer. A timeout has a new one after `reschedule`."""
+    return getattr(timer, "_timeout_handler", timer)
+
+
 def stop(timer: Timer) -> Callable[[], None] | None:
     """Stop a timer, and return a function that lets it expire. Return None if it has ended."""
-    handle: Any = getattr(timer, "_timeout_handler", timer)
+    handle: Any = timer_handle(timer)
     parts = gc.get_referents(handle)  # the handles of uvloop have no attributes
     callbacks = [each for each in parts if type(each) in {FunctionType, MethodType}]
     if handle is None or len(callbacks) != 1 or handle.cancelled():
@@ -323,7 +328,7 @@ def stop(timer: Timer) -> Callable[[], None] | None:
     handle.cancel()
 
     def expire() -> None:
-        if getattr(timer, "_timeout_handler", timer) is handle:  # a timeout can end or be moved
+        if timer_handle(timer) is handle:  # a timeout can end or be moved
             callbacks[0](*args)
 
     return expire

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from asyncio import Future, Task, Timeout
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -113,6 +113,13 @@ class Timers:
     def next_time(self) -> float | None:
         """Return the loop's time at which the next timer expires, or None."""
         return min((due(timer) for _, timer in self._watched.values() if timer), default=None)
+
+    def pending(self, in_steps: Iterable[Task[Any]]) -> Iterator[Timer]:
+        """Yield the timers of the tasks outside steps, and those of the tasks `in_steps`."""
+        for timers in self._replay_dues.values():
+            yield from (timer for timer, _ in timers)
+        for task in in_steps:
+            yield from awaiting.timers(task)
 
     def note_running(self, task: Future[Any]) -> None:
         """Record that a task has been woken."""

@@ -293,6 +293,59 @@ def test_wait_with_the_same_timeout_as_asyncio_expires(app, box):
     assert job.enqueue().result() == "expired"
 
 
+def test_rescheduled_asyncio_timeout_has_a_new_deadline(app, box):
+    async def extend(timeout):
+        for n in range(9):
+            await await_for(f"beat-{n}")
+            timeout.reschedule(asyncio.get_running_loop().time() + 3600)
+
+    @app.job
+    async def job():
+        async with asyncio.timeout(3600) as timeout, asyncio.TaskGroup() as group:
+            group.create_task(await_for("done"))
+            beats.append(asyncio.create_task(extend(timeout)))
+
+    beats, handle = [], job.enqueue()
+    for n in range(2):
+        box.advance("40m")
+        handle.signal(f"beat-{n}")
+    box.advance("59m")
+    assert handle.status().state == "suspended"
+    box.advance("2m")
+    assert "timeout= option" in handle.status().error.message
+
+
+def test_wait_that_is_awaited_again_has_a_new_asyncio_timeout(app, box):
+    @app.job
+    async def job():
+        for n in range(2):
+            approval = asyncio.create_task(with_timeout(await_for("approved"), 3600))
+            await asleep(f"pause-{n}", "40m")
+            approval.cancel()
+            await asyncio.wait([approval])
+
+    assert job.enqueue().result() is None
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_progress_of_another_task_does_not_restart_an_asyncio_timeout(app, box, is_in_step):
+    async def remind():
+        for n in range(9):
+            await asleep(f"pause-{n}", "25m")
+
+    async def approve():
+        await with_timeout(await_for("approved"), 3600)
+
+    @app.job
+    async def job():
+        await asleep("start", "1m")
+        await asyncio.gather(remind(), astep("approve", approve) if is_in_step else approve())
+
+    handle = job.enqueue()
+    box.advance("62m")
+    assert "timeout= option" in handle.status().error.message
+
+
 def test_asyncio_timeout_that_does_not_cancel_a_wait_does_not_fail_the_job(app, box):
     @app.job
     async def job():
