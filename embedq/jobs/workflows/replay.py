@@ -11,6 +11,7 @@ from embedq.jobs.running.attempt import call_store, write_fenced
 from embedq.jobs.workflows.turns import Turns
 from embedq.storage import job_state_keys
 from embedq.storage.read.journal import StepError, StoredJournal, WorkflowState
+from embedq.storage.read.workflows import TIMEOUT_SLEEP_PREFIX
 
 
 class Replay:
@@ -21,8 +22,9 @@ class Replay:
     ) -> None:
         self._turns = turns
         self._has_turns = bool(stored.order.turns)
+        sleeps = [name for name in stored.sleeps if not name.startswith(TIMEOUT_SLEEP_PREFIX)]
         # A finished step skips the steps inside it, which are stored before it.
-        self._names = [*stored.sleeps, *[wait.name for wait in stored.waits], *stored.steps[-1:]]
+        self._names = [*sleeps, *[wait.name for wait in stored.waits], *stored.steps[-1:]]
         self._names += filter(None, [stored.interrupted])
         self._errors = [each for each in errors.values() if each]
         #: Whether there was anything to replay when the run started.

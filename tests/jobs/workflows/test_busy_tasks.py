@@ -346,6 +346,27 @@ def test_progress_of_another_task_does_not_restart_an_asyncio_timeout(app, box, 
     assert "timeout= option" in handle.status().error.message
 
 
+def test_replay_ends_although_no_code_reaches_the_sleep_of_an_asyncio_timeout(app, box):
+    is_corrected = False
+
+    @app.job
+    async def job():
+        await astep("request", int)
+        if not is_corrected:
+            await with_timeout(await_for("approved"), 3600)
+        approval = asyncio.create_task(await_for("approved"))
+        await astep("remind", int)
+        current_job().progress(1, 2)
+        await approval
+
+    handle = job.enqueue()
+    box.advance("2h")
+    is_corrected = True
+    app.jobs.redrive([handle.id])
+    box.run_until_idle()
+    assert handle.status().progress.done == 1
+
+
 def test_asyncio_timeout_that_does_not_cancel_a_wait_does_not_fail_the_job(app, box):
     @app.job
     async def job():
