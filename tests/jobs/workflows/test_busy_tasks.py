@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from embedq import Broker, RetryPolicy, asleep, astep, await_for, current_job, step
+from embedq import Broker, RetryPolicy, agather, asleep, astep, await_for, current_job, sleep, step
 from embedq.jobs.workflows import task_scheduler, turns
 from tests.jobs.workflows.conftest import Service
 from tests.jobs.workflows.simulated_work import work_for
@@ -258,6 +258,113 @@ def test_asyncio_timeout_does_not_outlast_its_wait(app, box):
     box.advance("5h")
     handle.signal("stop", 7)
     assert handle.result() == 7
+
+
+@pytest.mark.parametrize("redriven", ["parent", "child"])
+def test_redrive_that_reopens_a_gather_restarts_its_asyncio_timeout(app, box, redriven):
+    service, children = Service(failures=1), []
+
+    @app.job(retry=RetryPolicy(max_attempts=1))
+    def child():
+        children.append(current_job().id)
+        service()
+        sleep("work", "30m")
+
+    @app.job
+    async def job():
+        await with_timeout(agather("children", [child.call()]), 3600)
+
+    handle = job.enqueue()
+    box.advance("1d")
+    if redriven == "child":
+        app.jobs.redrive(children)
+    app.jobs.redrive([handle.id])
+    assert handle.result() is None
+
+
+def test_wait_with_the_same_timeout_as_asyncio_expires(app, box):
+    @app.job
+    async def job():
+        try:
+            await with_timeout(await_for("approved", timeout="1h"), 3600)
+        except TimeoutError:
+            return "expired"
+
+    assert job.enqueue().result() == "expired"
+
+
+def test_rescheduled_asyncio_timeout_has_a_new_deadline(app, box):
+    async def extend(timeout):
+        for n in range(9):
+            await await_for(f"beat-{n}")
+            timeout.reschedule(asyncio.get_running_loop().time() + 3600)
+
+    @app.job
+    async def job():
+        async with asyncio.timeout(3600) as timeout, asyncio.TaskGroup() as group:
+            group.create_task(await_for("done"))
+            beats.append(asyncio.create_task(extend(timeout)))
+
+    beats, handle = [], job.enqueue()
+    for n in range(2):
+        box.advance("40m")
+        handle.signal(f"beat-{n}")
+    box.advance("59m")
+    assert handle.status().state == "suspended"
+    box.advance("2m")
+    assert "timeout= option" in handle.status().error.message
+
+
+def test_wait_that_is_awaited_again_has_a_new_asyncio_timeout(app, box):
+    @app.job
+    async def job():
+        for n in range(2):
+            approval = asyncio.create_task(with_timeout(await_for("approved"), 3600))
+            await asleep(f"pause-{n}", "40m")
+            approval.cancel()
+            await asyncio.wait([approval])
+
+    assert job.enqueue().result() is None
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+def test_progress_of_another_task_does_not_restart_an_asyncio_timeout(app, box, is_in_step):
+    async def remind():
+        for n in range(9):
+            await asleep(f"pause-{n}", "25m")
+
+    async def approve():
+        await with_timeout(await_for("approved"), 3600)
+
+    @app.job
+    async def job():
+        await asleep("start", "1m")
+        await asyncio.gather(remind(), astep("approve", approve) if is_in_step else approve())
+
+    handle = job.enqueue()
+    box.advance("62m")
+    assert "timeout= option" in handle.status().error.message
+
+
+def test_replay_ends_although_no_code_reaches_the_sleep_of_an_asyncio_timeout(app, box):
+    is_corrected = False
+
+    @app.job
+    async def job():
+        await astep("request", int)
+        if not is_corrected:
+            await with_timeout(await_for("approved"), 3600)
+        approval = asyncio.create_task(await_for("approved"))
+        await astep("remind", int)
+        current_job().progress(1, 2)
+        await approval
+
+    handle = job.enqueue()
+    box.advance("2h")
+    is_corrected = True
+    app.jobs.redrive([handle.id])
+    box.run_until_idle()
+    assert handle.status().progress.done == 1
 
 
 def test_asyncio_timeout_that_does_not_cancel_a_wait_does_not_fail_the_job(app, box):
