@@ -18,7 +18,7 @@ from collections.abc import (
 )
 from datetime import datetime, time
 from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from os import PathLike
 from pathlib import PurePath
 from typing import Any, Final, NoReturn
@@ -49,6 +49,8 @@ _COLLECTIONS: Final[dict[str, type]] = {
 }
 _ABSTRACT: Final = (Hashable, Iterable, Collection, Sequence, AbstractSet, MutableSet, PathLike)
 KEYS: Final = object()
+#: The number of inner positions that are kept. A union with a dict has one for each key.
+_INNER_MAX: Final = 256
 
 
 class MismatchError(ValueError):
@@ -65,7 +67,7 @@ def restore(value: object, node: object, annotation: object, *, has_zones: bool)
     `has_zones`, they remain, because a validator may have chosen them.
     """
     try:
-        return Position(annotation, has_zones=has_zones).restore(value, node)
+        return position_of(annotation, has_zones=has_zones).restore(value, node)
     except (TypeError, LookupError, ArithmeticError, RecursionError, msgspec.DecodeError) as error:
         raise MismatchError from error
 
@@ -97,11 +99,13 @@ class Position:
             return self
         if not self._has_fields and key is not KEYS:
             key = None
-        if key not in self._inner:
+        if (found := self._inner.get(key)) is None:
             own = self.annotation
             inner = key_type(own) if key is KEYS else item_type(own, key)
-            self._inner[key] = Position(inner, has_zones=self._has_zones)
-        return self._inner[key]
+            found = position_of(inner, has_zones=self._has_zones)
+            if len(self._inner) < _INNER_MAX:
+                self._inner[key] = found
+        return found
 
     def restore(self, value: Any, node: Any) -> object:  # noqa: ANN401, PLR0911
         """Restore one value at this position."""
@@ -185,6 +189,17 @@ class Position:
                 if (restored := self.at(name).restore(item, node)) is not item:
                     set_field(value, name, restored)
         return value
+
+
+_shared_position = lru_cache(maxsize=512)(Position)
+
+
+def position_of(annotation: Any, *, has_zones: bool = False) -> Position:  # noqa: ANN401
+    """Return a position that is shared, because its analysis takes longer than most values."""
+    try:
+        return _shared_position(annotation, has_zones=has_zones)
+    except TypeError:  # `Annotated` can have metadata that is not hashable.
+        return Position(annotation, has_zones=has_zones)
 
 
 def item_nodes(table: Any, count: int) -> list[object]:  # noqa: ANN401
