@@ -33,6 +33,8 @@ ALLOWED = {
     "embedq/jobs/workflows/code_changes.py:_namespace": "a job can run during its module's import",
     "embedq/spark/dependencies.py:is_installed": "tests a name, and a running import counts",
     "embedq/workers/child/main_module.py:load": "replaces the main module",
+    "embedq/workers/child/queue_retry.py:_variables_of": "a module can start a pool in its import",
+    "embedq/workers/child/queue_retry.py:_globals_of": "only reads variables that may be missing",
 }
 
 
