@@ -35,6 +35,7 @@ from embedq.policy import QueuePolicy
 from embedq.storage import read, schema, statements
 from embedq.storage.database import Connection
 from embedq.storage.ops import OpenSession
+from embedq.storage.ops.jobs import SaveDefaultQueues, SaveQueueMembers
 from embedq.storage.ops.outbox import ReleaseOutboxKeys, SaveOutboxKeys, SaveOutboxReport
 from embedq.storage.ops.sign_outs import AddSignOut
 from embedq.storage.postgres import legacy
@@ -151,6 +152,8 @@ def fill(sandbox):
             SaveOutboxKeys("a", now + 1, [outbox.OutboxMessage("b", draft(b""), False)], None),
             ReleaseOutboxKeys(["a"]),
             AddSignOut("a", now, 0),
+            SaveDefaultQueues({"a": "plain"}),
+            SaveQueueMembers({"plain": {"a": True}, "work": {"b": False}}),
             *(SaveOutboxReport(outbox.OutboxStatus(name, now)) for name in "aB"),
             OpenSession(TEXT, now, b"token", awaited=True, parent=1),
         ]
@@ -231,7 +234,8 @@ def arguments_of(engine):
         "queue_by_name.name": ["work", "plain"], "job_rows.name": [None, "Leaf"],
         "finished_in.queue": ["work"], "prefix": ["deleted:messages:"], "offset": [0, 1],
         "has_unfinished_run.queue": ["work", "plain"], "uses_quota.queue": ["work", "missing"],
-        "former_queues.queue": ["work", "plain"],
+        "former_queues.queue": ["work", "plain"], "queue_members.queue": ["work", "missing"],
+        "requested": ["work", "plain", "missing"],
         "is_signed_out.session": ["a", "b"], "running": [{}, {"a": now - 5}],
         "staged.name": [None, "a"], "tally.groups": [groups],
         "last_unsuccessful_wait.state": ["done", "timeout"],
