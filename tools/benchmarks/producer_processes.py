@@ -9,6 +9,7 @@ a library could otherwise raise its rate by starving its workers.
 """
 
 import multiprocessing
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
@@ -23,8 +24,7 @@ from benchmarks.measure import Case, Run, wait_until
 from embedq import Broker
 
 PROCESS_COUNTS = {"1 process": 1, "4 processes": 4, "8 processes": 8}
-#: The duration of the warm-up, and again of the timed phase. The warm-up grows the WAL, and covers
-#: the imports that a client makes in the background a second after it connects.
+#: The duration of the warm-up, which grows the WAL, and again of the timed phase.
 PHASE_S = 2.0
 WORKERS = 2
 #: How often huey's idle workers poll. Its default backs off to 10 s.
@@ -52,6 +52,16 @@ def huey_producer(_run: Run) -> Iterator[Operation]:
     yield partial(app.add, 1, 2)
 
 
+def wait_for_imports() -> None:
+    """Wait for the imports that a client makes in the background a second after it connects.
+
+    Those of eight processes can outlast the warm-up, and would then slow the timed phase down.
+    """
+    for thread in threading.enumerate():
+        if thread.name == "embedq-imports":
+            thread.join()
+
+
 def produce(producer: Producer, run: Run, parent: Connection) -> None:
     """Enqueue until each deadline that the parent sends, and respond with the number of calls.
 
@@ -65,6 +75,7 @@ def produce(producer: Producer, run: Run, parent: Connection) -> None:
             while not calls or perf_counter() < deadline:
                 enqueue()
                 calls += 1
+            wait_for_imports()
             parent.send(calls)
 
 
