@@ -109,6 +109,7 @@ def test_cases_inherit_the_python_path_after_the_checkout(tmp_path, monkeypatch)
                 ("streams", "list streams"),
             ]
         ),
+        ("startup", "jobs list", "embedq jobs list: CPU ms"),
         ("watch", "idle", "idle watchers, % of the host's core"),
         ("watch", "change", "progress to a client's watcher, p50 ms"),
     ],

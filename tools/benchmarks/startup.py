@@ -41,11 +41,11 @@ if __name__ == "__main__":
 """
 
 
-def _interpreter(folder: Path) -> Path:
-    """Create a virtual environment with links to the packages, and return its interpreter."""
+def _interpreter(folder: Path, *peers: str) -> Path:
+    """Create a virtual environment with embedq and `peers`, and return its interpreter."""
     venv.create(folder, symlinks=True)
     (packages,) = folder.glob("lib/*/site-packages")
-    for name in ("embedq", "msgspec", "zmq", "click", "huey"):
+    for name in ("embedq", "msgspec", "zmq", "click", "webencodings", *peers):
         spec = find_spec(name)
         if spec is None or spec.origin is None:
             raise ModuleNotFoundError(f"{name} is not installed; use `tools/dev.py bench`")
@@ -65,7 +65,7 @@ def _cpu_ms(folder: Path, *command: str | Path) -> float:
 
 def scripts(run: Run) -> dict[str, float]:
     """Run the scripts in turn. The first run creates the database and bytecode, and is ignored."""
-    python, script = _interpreter(run.folder / "venv"), run.folder / "script.py"
+    python, script = _interpreter(run.folder / "venv", "huey"), run.folder / "script.py"
     samples: dict[str, list[float]] = {label: [] for label in _SCRIPTS}
     for _ in range(1 + run.count(20)):
         for label in sorted(_SCRIPTS, reverse=run.is_reversed):
