@@ -29,8 +29,12 @@ _PUT_HINT: Final = (
 
 
 def is_export(names: Iterable[str]) -> bool:
-    """Return whether these are the field names of an exported message or dead letter."""
-    return {*_REQUIRED, "seq", "put_at"} <= set(names)
+    """Return whether these are the field names of an exported message or dead letter.
+
+    Only the records of `embedq get --json` have `attempt` beside the same fields.
+    """
+    present = set(names)
+    return {*_REQUIRED, "seq", "put_at"} <= present and "attempt" not in present
 
 
 class ExportFile:

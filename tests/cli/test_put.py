@@ -239,6 +239,13 @@ def test_putting_an_export_is_refused_and_names_import(embedq, mode):
     assert "import" not in embedq("put", "other", "-", *mode.split(), stdin="1\n").stderr
 
 
+def test_lines_accepts_the_record_of_a_message_that_get_has_taken(embedq):
+    embedq.ok("put", "source", "x")
+    record = embedq("get", "source", "--json").stdout
+    embedq.ok("put", "q", "-", "--lines", stdin=record)
+    assert embedq.bodies() == [record.rstrip("\n")]
+
+
 def test_lines_refuses_a_body_that_names_a_file(embedq, tmp_path):
     rows = tmp_path / "rows.txt"
     rows.write_text("a\nb\n")
