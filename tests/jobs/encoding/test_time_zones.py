@@ -9,6 +9,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 import pytest
+import pytz
+from dateutil import tz
 from typing_extensions import TypeAliasType
 
 import embedq
@@ -100,7 +102,6 @@ def test_zone_survives_a_schedule_a_continuation_and_a_redrive(app, embedq_sandb
 
 
 def test_zones_of_pytz_and_dateutil_arrive_as_zoneinfo(app):
-    pytz, tz = pytest.importorskip("pytz"), pytest.importorskip("dateutil.tz")
     job, wall = echo_job(app, datetime), datetime.fromisoformat("2027-10-31T02:30")
     for value in (
         pytz.timezone("Europe/Berlin").localize(wall, is_dst=False),
@@ -111,7 +112,7 @@ def test_zones_of_pytz_and_dateutil_arrive_as_zoneinfo(app):
 
 
 def test_local_zone_of_dateutil_arrives_as_zoneinfo(app, monkeypatch):
-    local = pytest.importorskip("dateutil.tz").tzlocal()
+    local = tz.tzlocal()
     monkeypatch.setenv("TZ", "Europe/Berlin")
     monkeypatch.setattr(type(local), "utcoffset", lambda _, at: at and timedelta(hours=1))
     assert app.job(week_later).enqueue(START.replace(tzinfo=local)).result() == WEEK_LATER
