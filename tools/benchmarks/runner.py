@@ -170,9 +170,10 @@ def main(argv: Sequence[str]) -> int:
         result = case(Run(Path.cwd(), options.scale, is_reversed=options.round_number % 2 == 1))
         Path("result.json").write_text(json.dumps(result), encoding="utf-8")
         return 0
+    load = "" if sys.platform == "win32" else f", load {os.getloadavg()[0]:.1f}"
     print(
         f"Python {platform.python_version()}, SQLite {sqlite3.sqlite_version}, "
-        f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, {options.rounds} rounds. "
+        f"{os.cpu_count()} cores{load}, {options.rounds} rounds. "
         + (f"Each sync is delayed by {options.sync_delay:g} ms. " if options.sync_delay else "")
         + "Values are messages per second unless the name gives a unit."
     )
