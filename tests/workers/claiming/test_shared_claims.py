@@ -138,7 +138,8 @@ class Pool:
         for thread in self.threads:
             thread.start()
         wait_until(lambda: len(self.shared._outcomes) == 1 + self.is_first)
-        self.shared._is_sending = not self.is_first
+        with self.shared._lock:  # A thread reads the flag after it has added its outcome.
+            self.shared._is_sending = not self.is_first
         was_interrupted = interruption.during(lambda: self.claim("main"))
         self.has_main_ended = True
         if "main" not in self.acked and self.is_first:  # It was interrupted before the call.
