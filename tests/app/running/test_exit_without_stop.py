@@ -9,6 +9,7 @@ import pytest
 
 from embedq import Broker
 from tests.app.harness import ROOT
+from tests.platforms import needs
 from tests.polling import wait_until
 from tests.processes import run
 
@@ -91,7 +92,7 @@ def test_child_of_multiprocessing_drains_its_worker_processes(run_program, path)
 
 
 @needs_late_threads
-@pytest.mark.skipif(sys.platform == "win32", reason="not on Windows: requires fork")
+@needs("fork")
 def test_exit_of_a_forked_child_leaves_the_consumers_to_its_parent(run_program, path):
     assert run_program("fork", path) == (["draining: False", "stop hook"], drained("thread", 1))
 

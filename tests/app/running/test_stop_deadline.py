@@ -25,7 +25,7 @@ from tests.postgres_tools import outage
 from tests.processes import TIMEOUT_S, kill, kill_after, lines_until
 
 pytestmark = pytest.mark.slow
-needs_sigstop = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGSTOP")
+needs_sigstop = pytest.mark.skipif(sys.platform == "win32", reason="only on systems with SIGSTOP")
 
 #: Only the deadline can end a stop, because the other timeouts are disabled.
 APPLICATION = """

@@ -18,6 +18,7 @@ from embedq import Broker, NotRunning, UsageError, WrongVersion
 from tests import other_releases
 from tests.app.postgres_cluster import client_location
 from tests.other_releases import PATCH, RELEASED, shown_release
+from tests.platforms import needs
 from tests.polling import async_wait_until, wait_until
 from tests.processes import TIMEOUT_S, kill
 from tests.routes import every_store_and_route
@@ -202,7 +203,7 @@ def started(*command, **options):
             kill(p)
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="not on Windows: SIGTERM")
+@needs("process groups")
 @pytest.mark.parametrize("pool", ["process", "thread"])
 def test_worker_command_has_a_heartbeat_during_wrong_version(other_host, location, pool, tmp_path):
     host = other_host(RELEASED, location)
@@ -251,7 +252,7 @@ def worker_exit(server, worker):
 
 
 @pytest.mark.reliability
-@pytest.mark.skipif(sys.platform == "win32", reason="not on Windows: gunicorn")
+@needs("gunicorn")
 def test_reload_of_gunicorn_completes_despite_wrong_version(release_envs, location, tmp_path):
     (tmp_path / "wsgi.py").write_text(WSGI.format(location=str(location), released=RELEASED))
     (tmp_path / "gunicorn.conf.py").write_text(HOOKS)

@@ -164,7 +164,7 @@ def test_cancelled_parent_interrupts_only_its_child(start, pool):
     assert not events
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="needs pthread_sigmask")
+@pytest.mark.skipif(sys.platform == "win32", reason="only on systems with pthread_sigmask")
 @pytest.mark.parametrize("how", ["hold the GIL", "suppress"])
 def test_worker_process_is_killed_without_a_crash(start, how, caplog):
     broker, job, events = start("processes", interruptible=True, prefetch=20)

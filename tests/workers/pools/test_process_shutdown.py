@@ -260,7 +260,7 @@ def job():
 """
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="a sleep is not interrupted on Windows")
+@pytest.mark.skipif(sys.platform == "win32", reason="only on systems that interrupt a sleep")
 def test_handler_that_suppresses_the_interrupt_is_released(tmp_path):
     with App(tmp_path, SUPPRESSING) as app:
         handle = app.module.job.enqueue()

@@ -45,7 +45,9 @@ jobs.consumer(pool="process", **OPTIONS)(work_async if IS_ASYNC else work)
             {"max_rss": "200MB"},
             False,
             100,
-            marks=pytest.mark.skipif(sys.platform == "darwin", reason="requires current memory"),
+            marks=pytest.mark.skipif(
+                sys.platform == "darwin", reason="only on systems that report current memory"
+            ),
         ),
     ],
     ids=str,
@@ -192,7 +194,7 @@ def crawl(url: str) -> list[str]:
 """
 
 
-@pytest.mark.skipif(WINDOWS, reason="Scrapy is not installed on Windows")
+@pytest.mark.skipif(WINDOWS, reason="only on systems for which Scrapy is installed")
 def test_scrapy_crawls_run_as_jobs(tmp_path: Path) -> None:
     pytest.importorskip("scrapy")
     site = tmp_path / "site"
