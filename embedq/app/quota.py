@@ -10,12 +10,13 @@ from embedq.broker.limits.options import (
     QuotaValues,
     check_quota_fields,
     excess_message,
+    key_text,
     parse_rate,
     parse_values,
 )
 from embedq.broker.limits.quota_status import QuotaQuery, QuotaStatus
 from embedq.clock import parse_duration
-from embedq.errors import InvalidOption, LimitExceeded, invalid_value
+from embedq.errors import InvalidOption, LimitExceeded
 from embedq.names import check_quota_name
 from embedq.policy import Duration
 from embedq.support.unknown_names import check_known
@@ -75,8 +76,8 @@ class Quota(DeclaredQuota):
                 "Quota.set needs a value to change, but got none",
                 hint='pass a value such as rate="100/m" or concurrency=10',
             )
-        checked = _checked("quota.set", values, _text(key))
-        self._admin().quota_set(self.name, _text(key), checked)
+        checked = _checked("quota.set", values, key_text(key))
+        self._admin().quota_set(self.name, key_text(key), checked)
 
     def reset(self, *names: str, key: object = None) -> None:
         """Undo `set`, so that the declared values apply again.
@@ -85,8 +86,8 @@ class Quota(DeclaredQuota):
             *names: The values to reset, such as "rate". The default is all.
             key: Reset the values of this key instead of those of the whole quota.
         """
-        check_quota_fields(names, _text(key))
-        self._admin().quota_reset(self.name, _text(key), list(names))
+        check_quota_fields(names, key_text(key))
+        self._admin().quota_reset(self.name, key_text(key), list(names))
 
     def hold(self, duration: Duration, *, key: object = None) -> None:
         """Start no calls for a time, such as after a 429 response. Running calls continue.
@@ -96,7 +97,7 @@ class Quota(DeclaredQuota):
             key: Delay only the calls with this key.
         """
         seconds = parse_duration(duration, "duration")
-        self._admin().quota_hold(self.name, _text(key), seconds)
+        self._admin().quota_hold(self.name, key_text(key), seconds)
 
     def status(self, *, key: object = None) -> QuotaStatus:
         """Return the effective values and the usage.
@@ -104,7 +105,7 @@ class Quota(DeclaredQuota):
         Args:
             key: The only key to include in `keys`. The default is the 20 busiest.
         """
-        return self._status(_text(key), _STATUS_KEYS)
+        return self._status(key_text(key), _STATUS_KEYS)
 
     aset = async_variant(set)  # noqa: A003
     areset = async_variant(reset)
@@ -144,10 +145,3 @@ def _checked(function: str, options: Any, key: str | None) -> QuotaValues:  # no
     check_quota_fields(options, key)
     parse_values(options)
     return dict(options)
-
-
-def _text(key: object) -> str | None:
-    try:
-        return None if key is None else str(key).encode().decode()
-    except (ValueError, RecursionError):
-        raise invalid_value("key", key, "convertible to valid UTF-8 text") from None

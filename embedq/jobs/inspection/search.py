@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from embedq.broker.limits.options import key_text
 from embedq.broker.puts.encoding import checked_text
 from embedq.broker.redaction.redaction import HIDDEN
 from embedq.broker.redaction.redactor import UNAVAILABLE, Redactor
@@ -105,7 +106,8 @@ def make_filter(
         )
     name = None if name is None else checked_text(name, "name")
     queue = None if queue is None else checked_text(queue, "queue")
-    limit_key = None if limit_key is None else checked_text(str(limit_key), "limit_key")
+    limit_key = key_text(limit_key, "limit_key")
+    limit_key = None if limit_key is None else checked_text(limit_key, "limit_key")
     words, seq = _words(search), None
     if len(words) == 1:
         with suppress(JobNotFound):
