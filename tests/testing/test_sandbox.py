@@ -95,6 +95,18 @@ def test_consumers_of_a_discarded_broker_do_not_run(path):
         assert sandbox.run_until_idle() == []
 
 
+@pytest.mark.usefixtures("paused_gc")
+def test_queue_options_of_a_discarded_broker_do_not_apply(path):
+    with Sandbox():
+        Broker(path).queue("orders", max_length=1, when_full="reject").put(1)
+    with Sandbox() as sandbox:
+        orders = Broker(path).queue("orders")
+        orders.put(1)
+        assert sandbox.bodies("orders") == [1]  # A search by name opens every broker.
+        orders.put(2)
+        assert sandbox.bodies(orders) == [1, 2]
+
+
 def test_all_groups_and_chained_puts_run_on_the_calling_thread(sandbox, broker):
     orders, mails = broker.queue("orders", Order), broker.queue("mails", int)
     batches, threads = [], set()
