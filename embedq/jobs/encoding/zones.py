@@ -44,7 +44,7 @@ def _key_of(zone: tzinfo) -> str:
     from zoneinfo import ZoneInfo  # noqa: PLC0415  # slow to import
 
     with suppress(KeyError, ValueError, OSError):
-        return ZoneInfo(key.rpartition("zoneinfo/")[2]).key
+        return ZoneInfo(key.replace(os.sep, "/").rpartition("zoneinfo/")[2]).key
     return NO_KEY
 
 
