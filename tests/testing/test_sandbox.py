@@ -96,6 +96,17 @@ def test_consumers_of_a_discarded_broker_do_not_run(path):
 
 
 @pytest.mark.usefixtures("paused_gc")
+def test_consumers_of_a_discarded_broker_that_preceded_its_sandbox_do_not_run(path):
+    earlier = Broker(path)  # as in a fixture
+    with Sandbox():
+        earlier.queue("orders").consumer(lambda body: None)
+    del earlier
+    with Sandbox() as sandbox:
+        Broker(path).queue("orders").put(1)
+        assert sandbox.run_until_idle() == []
+
+
+@pytest.mark.usefixtures("paused_gc")
 def test_queue_options_of_a_discarded_broker_do_not_apply(path):
     with Sandbox():
         Broker(path).queue("orders", max_length=1, when_full="reject").put(1)
