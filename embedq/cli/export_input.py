@@ -31,10 +31,9 @@ _PUT_HINT: Final = (
 def is_export(names: Iterable[str]) -> bool:
     """Return whether these are the field names of an exported message or dead letter.
 
-    Only the records of `embedq get --json` have `attempt` beside the same fields.
+    The `--json` output of other commands has the same fields, except `is_job`.
     """
-    present = set(names)
-    return {*_REQUIRED, "seq", "put_at"} <= present and "attempt" not in present
+    return {*_REQUIRED, "seq", "put_at", "is_job"} <= set(names)
 
 
 class ExportFile:

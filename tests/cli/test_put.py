@@ -1,6 +1,7 @@
 """`embedq put`."""
 
 import io
+import json
 import os
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -228,22 +229,31 @@ def test_a_pause_after_a_full_batch_releases_the_database():
         assert [next(batches).idle, next(batches).idle] == [False, True]
 
 
+@pytest.mark.parametrize("records", [[], ["--dead"]], ids=["messages", "dead letters"])
 @pytest.mark.parametrize("mode", ["--lines", "--lines --content-type json", "--csv"])
-def test_putting_an_export_is_refused_and_names_import(embedq, mode):
+def test_putting_an_export_is_refused_and_names_import(embedq, mode, records):
+    embedq.dead_letter("q", b"x")
     embedq.ok("put", "q", "x")
     name = "out.csv" if mode == "--csv" else "out.jsonl"
-    embedq.ok("export", "-o", name)
+    embedq.ok("export", *records, "-o", name)
     result = embedq("put", "other", "--file", name, *mode.split())
     assert (result.exit_code, "`embedq import FILE`" in result.stderr) == (2, True)
     assert [queue["name"] for queue in embedq.json("queues")["queues"]] == ["q"]
     assert "import" not in embedq("put", "other", "-", *mode.split(), stdin="1\n").stderr
 
 
-def test_lines_accepts_the_record_of_a_message_that_get_has_taken(embedq):
+def test_lines_accepts_the_records_that_other_commands_print(embedq):
+    embedq.dead_letter("source", b"x")
     embedq.ok("put", "source", "x")
-    record = embedq("get", "source", "--json").stdout
-    embedq.ok("put", "q", "-", "--lines", stdin=record)
-    assert embedq.bodies() == [record.rstrip("\n")]
+    records = [
+        *embedq.json("peek", "source")["messages"],
+        embedq.json("dead", "show", "source", "1"),
+        embedq.json("get", "source"),
+    ]
+    lines = [json.dumps(record) for record in records]
+    for line in lines:
+        embedq.ok("put", "q", "-", "--lines", stdin=line)
+    assert embedq.bodies() == lines
 
 
 def test_lines_refuses_a_body_that_names_a_file(embedq, tmp_path):
