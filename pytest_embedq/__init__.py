@@ -1,7 +1,7 @@
 """The pytest fixtures of embedq.
 
 pytest loads this package in every run. It imports embedq only when a test requests a fixture, and
-its hooks act only in Django's test environment.
+its hooks act only after that or in Django's test environment.
 """
 
 from __future__ import annotations
@@ -32,6 +32,14 @@ def pytest_plugin_registered(plugin: object) -> None:
 def pytest_fixture_setup() -> None:
     """Keep the fixtures of a Django test away from the real queues."""
     _isolate_django_test(has_databases=False)
+
+
+def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[object]) -> None:
+    """Keep the brokers of a fixture that several tests shared out of later sandboxes."""
+    if fixturedef.scope != "function" and "embedq.testing" in sys.modules:
+        from embedq.testing.discarded_brokers import request_collection  # noqa: PLC0415
+
+        request_collection()
 
 
 @pytest.hookimpl(tryfirst=True)

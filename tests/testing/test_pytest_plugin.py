@@ -39,6 +39,28 @@ def test_worker_process(embedq_tmp_databases):
         broker.join(100)
         assert pids.get(0).body != os.getpid()
 """
+SCOPED_FIXTURE = """
+import gc, pytest
+from embedq import Broker
+
+gc.disable()
+
+@pytest.fixture(scope="class")
+def broker():
+    broker = Broker("shop.db")
+    broker.queue("orders").consumer(lambda body: None)
+    return broker
+
+class TestWithTheFixture:
+    @pytest.mark.parametrize("number", range(3))
+    def test_consumer_runs(self, broker, embedq_sandbox, number):
+        broker.queue("orders").put(number)
+        assert len(embedq_sandbox.run_until_idle()) == 1
+
+def test_consumer_is_gone(embedq_sandbox):
+    Broker("shop.db").queue("orders").put(1)
+    assert embedq_sandbox.run_until_idle() == []
+"""
 
 
 def run_pytest(folder, *arguments):
@@ -64,6 +86,11 @@ def test_application_and_documented_tests_pass_under_xdist(tmp_path):
     output = run_pytest(tmp_path, "-p", "xdist", "-n2", "-o", "usefixtures=embedq_sandbox")
     assert "\n12 passed in" in output
     assert not (tmp_path / "var").exists()
+
+
+def test_consumers_of_a_fixture_do_not_run_after_its_scope(tmp_path):
+    (tmp_path / "test_scopes.py").write_text(SCOPED_FIXTURE)
+    assert "4 passed" in run_pytest(tmp_path)
 
 
 def test_unrelated_runs_do_not_import_embedq(tmp_path):
