@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from embedq.errors import InvalidName
+from embedq.errors import InvalidName, invalid_value
 from embedq.limits import LIMITS
 
 # C0, DEL and C1 controls are invisible in logs and can break text protocols.
@@ -53,6 +53,14 @@ def check_group_name(name: str) -> str:
 def check_quota_name(name: str) -> str:
     """Return `name` as a plain str if it is a valid quota name, or raise InvalidName."""
     return _check(name, "quota name", LIMITS.name_bytes)
+
+
+def key_text(key: object, argument: str = "key") -> str | None:
+    """Convert an optional limit key to text. Raises InvalidOption."""
+    try:
+        return None if key is None else str(key).encode().decode()
+    except (ValueError, RecursionError):
+        raise invalid_value(argument, key, "convertible to valid UTF-8 text") from None
 
 
 def check_key(key: str, what: str) -> str:

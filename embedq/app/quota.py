@@ -10,14 +10,13 @@ from embedq.broker.limits.options import (
     QuotaValues,
     check_quota_fields,
     excess_message,
-    key_text,
     parse_rate,
     parse_values,
 )
 from embedq.broker.limits.quota_status import QuotaQuery, QuotaStatus
 from embedq.clock import parse_duration
 from embedq.errors import InvalidOption, LimitExceeded
-from embedq.names import check_quota_name
+from embedq.names import check_quota_name, key_text
 from embedq.policy import Duration
 from embedq.support.unknown_names import check_known
 

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from embedq.broker.limits.options import key_text
 from embedq.broker.puts.encoding import checked_text
 from embedq.broker.redaction.redaction import HIDDEN
 from embedq.broker.redaction.redactor import UNAVAILABLE, Redactor
@@ -34,6 +33,7 @@ from embedq.jobs.inspection.parameters import (
 )
 from embedq.jobs.interfaces import JobBroker
 from embedq.jobs.status import JobPage, PastTime, job_status
+from embedq.names import key_text
 from embedq.storage.read.job_scan import JobFilter, ScanResult, has_syntax, is_short_id
 from embedq.storage.read.jobs import (
     LISTED_BYTES,
