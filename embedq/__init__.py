@@ -69,7 +69,7 @@ from embedq.errors import (
 from embedq.limits import LIMITS, Limits
 from embedq.message import AttemptRecord, DeadLetter, ErrorInfo, Message, Receipt
 from embedq.policy import QueuePolicy, RetryPolicy
-from embedq.support.lazy import lazy_getattr
+from embedq.support.imports import lazy_getattr
 from embedq.version import __version__
 
 if TYPE_CHECKING:

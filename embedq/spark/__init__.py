@@ -6,7 +6,7 @@ missing, the first use raises MissingExtra.
 
 from typing import TYPE_CHECKING
 
-from embedq.support.lazy import lazy_getattr
+from embedq.support.imports import lazy_getattr
 from embedq.telemetry.log_records import install_record_defaults as _install_record_defaults
 
 if TYPE_CHECKING:

@@ -1,6 +1,7 @@
-"""Access to modules that embedq uses only if the application has already imported them."""
+"""Access to modules without importing them in advance."""
 
 import sys
+from collections.abc import Callable, Mapping
 from typing import Any
 
 
@@ -25,3 +26,19 @@ def is_importing(name: str) -> bool:
     """Return whether a thread of this process has started to import a module and not finished."""
     spec = getattr(sys.modules.get(name), "__spec__", None)
     return bool(getattr(spec, "_initializing", False))
+
+
+def lazy_getattr(package: str, modules: Mapping[str, str]) -> Callable[[str], object]:
+    """Return a module `__getattr__` that imports each name from its entry in `modules`."""
+
+    def load(name: str) -> object:
+        module = modules.get(name)
+        if module is None:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        from importlib import import_module  # noqa: PLC0415  # Keeps `import embedq` fast.
+
+        value: object = getattr(import_module(module), name)
+        setattr(sys.modules[package], name, value)
+        return value
+
+    return load

@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 ALLOWED = {
     "embedq/support/imports.py:imported_module": "implements the rule",
     "embedq/support/imports.py:is_importing": "implements the rule",
-    "embedq/support/lazy.py:lazy_getattr": "sets an attribute of the calling package",
+    "embedq/support/imports.py:lazy_getattr": "sets an attribute of the calling package",
     "embedq/node/host.py:_may_be_short_script": "tests names, and a running import counts",
     "embedq/jobs/encoding/annotations.py:_import": "tests a name before a regular import",
     "embedq/jobs/step_errors/stored_errors.py:decode_error": "tests a name after a regular import",

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from embedq.support.lazy import lazy_getattr
+from embedq.support.imports import lazy_getattr
 
 if TYPE_CHECKING:
     from embedq.spark.pipelines.archiving import Archived, archive
