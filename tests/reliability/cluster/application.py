@@ -37,7 +37,7 @@ if Path("no-store-wait").exists():  # a planted bug, which the checks must detec
     attempt.call_store = lambda _, method, *args: method(*args)
 
 PREFETCH = 10 if Path("prefetch").exists() else None
-prefetch.PREFETCH_S = 0.08  # also on a loaded machine, but not for the jobs with steps
+prefetch.PREFETCH_S = 1.0  # so that quick jobs are also prefetched on a loaded machine
 prefetch.HOLD_S = 10.0  # so that a held job still has prefetched ones behind it in the fault
 QUICK_JOBS = 20
 #: Before a fault, a consumer gets this many quick jobs to start prefetching.
