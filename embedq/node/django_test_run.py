@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import traceback
 from pathlib import Path
 from typing import Any
 
+from embedq.support.frames import innermost_frames, variables, walk
 from embedq.support.imports import imported_module
 
 #: Whether Django has finished starting for something other than the command `test`.
@@ -65,9 +65,9 @@ def management_command() -> object:
     if management is None:
         return None
     # Under gevent, the identifier of the main thread is that of a greenlet.
-    main = sys._current_frames().get(threading.main_thread().ident or 0) or sys._getframe()  # noqa: SLF001
-    for frame, _ in traceback.walk_stack(main):
+    main = innermost_frames().get(threading.main_thread().ident or 0) or sys._getframe()  # noqa: SLF001
+    for frame in walk(main):
         is_utility = frame.f_code.co_qualname == "ManagementUtility.execute"
         if is_utility and frame.f_globals is vars(management):
-            return frame.f_locals.get("subcommand")
+            return variables(frame).get("subcommand")
     return None

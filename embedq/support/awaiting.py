@@ -11,19 +11,19 @@ import gc
 import inspect
 import math
 import re
-import sys
 import threading
-import traceback
 from asyncio import AbstractEventLoop, Future, Task
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future as ExecutorFuture
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from itertools import islice
 from types import FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, TypeGuard, cast
 from weakref import WeakKeyDictionary
 
+from embedq.support.frames import frame_of, innermost_frames, variables, walk
 from embedq.support.imports import imported_module
 
 Timer = asyncio.TimerHandle | asyncio.Timeout
@@ -83,7 +83,7 @@ def _callbacks(future: Future[Any]) -> list[object]:
 
 def _coroutines(task: Task[Any]) -> Iterator[tuple[object, FrameType]]:
     each: object = task.get_coro()
-    while frame := getattr(each, "cr_frame", None) or getattr(each, "gi_frame", None):
+    while frame := frame_of(each):
         if _module(frame) != "asyncio.futures":  # only the Python class of futures has a frame
             yield each, frame
         each = getattr(each, "cr_await", None) or getattr(each, "gi_yieldfrom", None)
@@ -124,12 +124,12 @@ def awaited_futures(future: Future[Any]) -> list[Future[Any]] | None:
     for frame in frames(future)[-2:]:
         module, function = _module(frame), frame.f_code.co_name
         if module == _GROUPS:
-            return list(getattr(frame.f_locals.get("self"), "_tasks", ()))
+            return list(getattr(variables(frame).get("self"), "_tasks", ()))
         if (module, function) == (_TASKS, "_wait"):
-            return list(frame.f_locals.get("fs", ()))
+            return list(variables(frame).get("fs", ()))
         if (module, function) == (_TASKS, "_wait_for_one"):
             return [each for state in _as_completed(future) for each in state.get("todo", ())]
-        if module == _TASKS and asyncio.isfuture(inner := frame.f_locals.get("fut")):
+        if module == _TASKS and asyncio.isfuture(inner := variables(frame).get("fut")):
             return [inner]  # `wait_for`
     return list(filter(None, [waiter(future)]))
 
@@ -170,15 +170,16 @@ def ends_loop(task: Task[Any]) -> bool:
     return "_run_until_complete_cb" in names
 
 
-def _as_completed(task: Task[Any]) -> Iterator[dict[str, Any]]:
+def _as_completed(task: Task[Any]) -> Iterator[Mapping[str, Any]]:
     """Yield the variables of each `asyncio.as_completed` over which a task iterates."""
     for coroutine, frame in _coroutines(task):
-        if _module(frame) == _TASKS and "self" in frame.f_locals:  # a class since Python 3.13
-            yield {name.lstrip("_"): value for name, value in vars(frame.f_locals["self"]).items()}
+        if _module(frame) == _TASKS and "self" in variables(frame):  # a class since Python 3.13
+            attributes = vars(variables(frame)["self"])
+            yield {name.lstrip("_"): value for name, value in attributes.items()}
         for each in gc.get_referents(coroutine):
-            inner = each.gi_frame if type(each) is GeneratorType else None
+            inner = frame_of(each) if type(each) is GeneratorType else None
             if inner is not None and _module(inner) == _TASKS:
-                yield inner.f_locals
+                yield variables(inner)
 
 
 def continues_by_itself(task: Task[Any]) -> bool:
@@ -229,10 +230,10 @@ def _queued_calls() -> list[object]:
 def unfinished_calls() -> list[object]:
     """Return the futures of the calls that any executor has queued, or runs in a thread."""
     calls = _queued_calls()  # a call that leaves the queue afterwards is found below
-    for innermost in sys._current_frames().values():  # noqa: SLF001
-        for frame, _ in traceback.walk_stack(innermost):
+    for innermost in innermost_frames().values():
+        for frame in walk(innermost):
             if _module(frame) in _EXECUTORS:
-                items = map(frame.f_locals.get, ("self", "work_item"))
+                items = map(variables(frame).get, ("self", "work_item"))
                 calls += (getattr(each, "future", None) for each in items)
     return calls
 
@@ -241,7 +242,7 @@ def uses_subprocess_pipe(task: Task[Any]) -> bool:
     """Return whether a task awaits a stream that is connected to a subprocess."""
     for frame in frames(task):
         if _module(frame) == "asyncio.streams":
-            pipe: Any = getattr(frame.f_locals.get("self"), "_transport", None)
+            pipe: Any = getattr(variables(frame).get("self"), "_transport", None)
             protocol = None
             with suppress(AttributeError, NotImplementedError):  # it can be any transport, or None
                 protocol = pipe.get_protocol()
@@ -251,9 +252,9 @@ def uses_subprocess_pipe(task: Task[Any]) -> bool:
 
 def _is_only_waiting(call: ExecutorFuture[Any]) -> bool:
     """Return whether a call waits for a job or a queue, or is a method such as `Event.wait`."""
-    for innermost in sys._current_frames().values():  # noqa: SLF001
+    for innermost in innermost_frames().values():
         if _module(innermost).startswith(("threading", "embedq.")) and _call_of(innermost) is call:
-            stack = [frame for frame, _ in traceback.walk_stack(innermost)]
+            stack = list(walk(innermost))
             others = [frame for frame in stack if _module(frame) not in _THREAD_MODULES]
             if not others or "embedq.jobs.handle" in map(_module, others):
                 return True
@@ -265,10 +266,10 @@ def _is_only_waiting(call: ExecutorFuture[Any]) -> bool:
 
 def duration(task: Task[Any], timer: Timer) -> float | None:
     """Return the argument of the `sleep` or `wait` that has started a task's timer, or None."""
-    variables = frames(task)[-1].f_locals
+    found = variables(frames(task)[-1])
     for handle, argument in (("h", "delay"), ("timeout_handle", "timeout")):
-        if variables.get(handle) is timer:
-            return variables.get(argument)
+        if found.get(handle) is timer:
+            return found.get(argument)
     return None
 
 
@@ -283,7 +284,7 @@ def timers(task: Task[Any]) -> list[Timer]:
     for coroutine, frame in _coroutines(task):
         if _module(frame) == _TASKS:
             name = "h" if frame.f_code.co_name == "sleep" else "timeout_handle"
-            found.append(frame.f_locals.get(name))
+            found.append(variables(frame).get(name))
         found += _entered_timeouts(coroutine)
     return [each for each in found if each and hasattr(each, "when") and each.when()]
 
@@ -306,7 +307,7 @@ def cancelling_timeout(task: Task[Any]) -> Timer | None:
         if frame.f_code.co_name == "_as_main_task":
             found.clear()
         elif (_module(frame), frame.f_code.co_name) == (_TASKS, "wait_for"):
-            found.append(frame.f_locals.get("timeout_handle"))  # up to Python 3.11
+            found.append(variables(frame).get("timeout_handle"))  # up to Python 3.11
         found += _entered_timeouts(coroutine)
     return min((each for each in found if each and each.when()), key=due, default=None)
 
@@ -395,10 +396,10 @@ def executor_call() -> ExecutorFuture[Any] | None:
     return _call_of(inspect.currentframe())
 
 
-def _call_of(frame: FrameType | None) -> ExecutorFuture[Any] | None:
-    while frame := frame and frame.f_back:
+def _call_of(innermost: FrameType | None) -> ExecutorFuture[Any] | None:
+    for frame in islice(walk(innermost), 1, None):
         if _module(frame) in _EXECUTORS:
-            future = getattr(frame.f_locals.get("self"), "future", None)
+            future = getattr(variables(frame).get("self"), "future", None)
             if isinstance(future, ExecutorFuture):
                 return future
     return None

@@ -5,16 +5,17 @@ descriptors, or on installed files that an upgrade may have replaced, at some la
 """
 
 import logging  # noqa: F401  # See the fork hooks below.
-import sys
 import threading
 import time
 from contextlib import suppress
 from importlib import import_module
+from itertools import pairwise
 from types import FrameType
 from typing import Final
 
 from embedq.platform.processes import register_at_fork
 from embedq.support.fork import detect_fork
+from embedq.support.frames import innermost_frames, walk
 from embedq.support.imports import imported_module
 from embedq.support.locks import new_rlock
 from embedq.support.runtime_modules import HOST_MODULES, JOB_MODULES
@@ -40,18 +41,17 @@ def _release() -> None:
         _lock.release()
 
 
-def _runs_import_statement(frame: FrameType) -> bool:
-    """Return whether the stack that ends with `frame` is in an import statement of embedq."""
-    while (caller := frame.f_back) is not None:
+def _runs_import_statement(innermost: FrameType) -> bool:
+    """Return whether a stack is in an import statement of embedq."""
+    for frame, caller in pairwise(walk(innermost)):
         is_import = frame.f_code.co_filename == "<frozen importlib._bootstrap>"
         if is_import and str(caller.f_globals.get("__name__")).startswith("embedq."):
             return True
-        frame = caller
     return False
 
 
 def _is_other_thread_importing() -> bool:
-    frames = sys._current_frames()  # noqa: SLF001
+    frames = innermost_frames()
     frames.pop(threading.get_ident(), None)
     return any(map(_runs_import_statement, frames.values()))
 

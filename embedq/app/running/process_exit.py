@@ -20,7 +20,6 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import sys
 import threading
 import time
 import weakref
@@ -30,6 +29,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from embedq.broker.waiting import exit_waits
 from embedq.support import executors  # registers the hook of ThreadPoolExecutor before ours
 from embedq.support.fork import detect_fork, is_multiprocessing_child
+from embedq.support.frames import innermost_frames, walk
 from embedq.support.imports import imported_module
 from embedq.workers.calling.exit_refusals import is_exiting
 
@@ -185,10 +185,9 @@ def _ends_with_executors(thread: threading.Thread) -> bool:
     calls = getattr(module, "_threads_queues", {}).get(thread)
     if calls is None or not calls.empty():
         return False
-    frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001
+    stack = walk(innermost_frames().get(thread.ident or 0))
     # A thread also runs the code of `threading` between calls, to report that it is idle.
-    while frame is not None and frame.f_globals is vars(threading):
-        frame = frame.f_back
+    frame = next((each for each in stack if each.f_globals is not vars(threading)), None)
     if frame is None:  # It is starting or ending, unless gevent has made it a greenlet.
-        return thread.ident in sys._current_frames()  # noqa: SLF001
+        return thread.ident in innermost_frames()
     return frame.f_globals is vars(module) and frame.f_code.co_name == "_worker"

@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from threading import current_thread, main_thread
-from types import FrameType
 
 from embedq.broker.core import HANDLER_OF
 from embedq.errors import UsageError
+from embedq.support.frames import innermost_frames, variables, walk
 from embedq.workers.reporting.running_job import (
     DIRECT_CALL,
     ENCLOSING_JOB,
@@ -35,9 +35,9 @@ def check_thread(what: str) -> None:
 
 def _is_in_executor_of_a_job() -> bool:
     """Return whether the code of a running job refers to the caller's `ThreadPoolExecutor`."""
-    for frame in _frames(sys._getframe()):  # noqa: SLF001
+    for frame in walk(sys._getframe()):  # noqa: SLF001
         is_worker = frame.f_globals.get("__name__") == "concurrent.futures.thread"
-        if is_worker and (reference := frame.f_locals.get("executor_reference")) is not None:
+        if is_worker and (reference := variables(frame).get("executor_reference")) is not None:
             executor = reference()
             return executor is not None and any(each is executor for each in _variables_of_jobs())
     return False
@@ -45,16 +45,10 @@ def _is_in_executor_of_a_job() -> bool:
 
 def _variables_of_jobs() -> Iterator[object]:
     """Yield the local and global variables of the functions that jobs are running."""
-    tops = sys._current_frames()  # noqa: SLF001
+    tops = innermost_frames()
     for job in list(RUNNING_JOBS):
-        for frame in _frames(tops.get(job.threads[0])):
+        for frame in walk(tops.get(job.threads[0])):
             if frame.f_globals.get("__name__") == "embedq.jobs.running.dispatch":
                 break
-            yield from list(frame.f_locals.values())
+            yield from list(variables(frame).values())
             yield from map(frame.f_globals.get, frame.f_code.co_names)
-
-
-def _frames(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back

@@ -24,6 +24,7 @@ from embedq.jobs.workflows.code_digest import (
 )
 from embedq.jobs.workflows.name_constants import constant_text, constants_of, is_part_of
 from embedq.storage.read.journal import CodeDigest, StoredCode
+from embedq.support.frames import variables
 
 #: The module and the name under which the job's own function is stored. Both can change.
 _OWN: Final = ""
@@ -130,7 +131,7 @@ class CodeRecord:
         names = {code.co_qualname}
         modules = {self._module(each.f_globals) for each in stack} | {_OWN}
         if code.co_argcount and code.co_varnames[0] in {"self", "cls"}:
-            receiver = frame.f_locals.get(code.co_varnames[0])
+            receiver = variables(frame).get(code.co_varnames[0])
             owner = receiver if isinstance(receiver, type) else type(receiver)
             names.add(f"{owner.__qualname__}.{code.co_name}")
             modules.add(self._module(self._namespace(owner.__module__) or {}))

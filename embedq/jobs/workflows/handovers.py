@@ -10,6 +10,7 @@ from functools import lru_cache
 from types import CodeType, FrameType, MemberDescriptorType
 from typing import Final
 
+from embedq.support.frames import variables
 from embedq.support.imports import imported_module
 
 _WRITING: Final = ("put", "put_nowait")
@@ -54,7 +55,7 @@ def _receivers(code: CodeType, methods: tuple[str, ...]) -> set[tuple[str, ...]]
 
 def _value(frame: FrameType, path: tuple[str, ...]) -> object:
     """Evaluate an expression without running the application's code. It is None if undefined."""
-    value = frame.f_locals.get(path[0], frame.f_globals.get(path[0]))
+    value = variables(frame).get(path[0], frame.f_globals.get(path[0]))
     for name in path[1:]:
         owner, value = value, inspect.getattr_static(value, name, None)
         if type(value) is MemberDescriptorType:  # a slot

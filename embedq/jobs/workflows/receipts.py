@@ -27,6 +27,7 @@ from embedq.jobs.workflows.callers import (
 from embedq.jobs.workflows.concurrency import RunningStep, error_identity
 from embedq.jobs.workflows.failures import Failure, related_errors
 from embedq.support import awaiting
+from embedq.support.frames import variables
 from embedq.support.locks import new_lock
 
 if TYPE_CHECKING:
@@ -219,7 +220,7 @@ class Receipts:
             for queue in handovers.read(frames):
                 found += (e for e in self._filed(("queue", id(queue))) if e.number < before)
         found = [e for e in dict.fromkeys(found) if e.failure.name not in names]
-        held = {id(value) for frame in caller.frames for value in list(frame.f_locals.values())}
+        held = {id(value) for frame in caller.frames for value in list(variables(frame).values())}
         certain = [e for e in found if id(e.failure.error) in held and self._close(e)]
         final = (e.failure for e in found if e in certain or not e.has_propagated())
         return [each for each in final if not each.is_handled]
@@ -272,7 +273,7 @@ class Receipts:
         """
         first_step = self._first_steps[caller.owner]
         for frames, before in ((caller.frames, sys.maxsize), (caller.outer_frames, first_step)):
-            for value in [value for frame in frames for value in list(frame.f_locals.values())]:
+            for value in [value for frame in frames for value in list(variables(frame).values())]:
                 if (key := ("unawaited", id(value))) in self._index:
                     filed = self._filed(key)
                     yield from (e for e in filed if e.number < before and e.is_available())

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 import threading
-import traceback
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from embedq.support import awaiting
+from embedq.support.frames import innermost_frames, variables, walk
 from embedq.support.imports import imported_module
 
 
@@ -32,9 +31,9 @@ def watch(owner: Any, on_read: Callable[[int], None]) -> None:  # noqa: ANN401
         names = ["result", "exception"]
         for name in names:
             setattr(owner, name, partial(read, name))
-    for thread, innermost in sys._current_frames().items():  # noqa: SLF001
-        for frame, _ in traceback.walk_stack(innermost):
-            if frame.f_code.co_name in names and frame.f_locals.get("self") is owner:
+    for thread, innermost in innermost_frames().items():
+        for frame in walk(innermost):
+            if frame.f_code.co_name in names and variables(frame).get("self") is owner:
                 on_read(thread)
 
 

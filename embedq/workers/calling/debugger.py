@@ -6,12 +6,11 @@ tasks of its event loop do. Sampling the stacks leaves the hooks of debuggers un
 
 from __future__ import annotations
 
-import sys
 import time
-import traceback
 from typing import Final
 
 from embedq.clock import SystemClock
+from embedq.support.frames import innermost_frames, walk
 from embedq.support.imports import imported_module
 from embedq.workers.calling.invocation import Invocation
 from embedq.workers.supervision import supervised_thread
@@ -52,8 +51,8 @@ def _is_in_debugger() -> bool:
         return False
     return any(
         (frame.f_globals.get("__name__"), frame.f_code.co_name) in _PROMPTS
-        for innermost in sys._current_frames().values()  # noqa: SLF001 - public
-        for frame, _ in traceback.walk_stack(innermost)
+        for innermost in innermost_frames().values()
+        for frame in walk(innermost)
     )
 
 

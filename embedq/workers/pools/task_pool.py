@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
-import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
@@ -23,6 +22,7 @@ from embedq.broker.core import HANDLER_OF
 from embedq.broker.dispositions import RELEASED, UNSTARTED, Ack
 from embedq.broker.state import Lease
 from embedq.support.executors import add_fallback_executor
+from embedq.support.frames import innermost_frames, walk
 from embedq.telemetry.propagation import context_without
 from embedq.workers.calling.invocation import CancelReason, Invocation, Settlements
 from embedq.workers.calling.runner import Runner, count_released
@@ -581,9 +581,11 @@ class _LoopProbe:
                 self._loop.call_soon_threadsafe(self._pong)
         elif now - self._ping_sent_at >= BLOCKED_S and not self._reported:
             self._reported = True
-            frame = sys._current_frames().get(self.thread.ident or 0)  # noqa: SLF001 - public
-            lines = traceback.format_stack(frame, limit=_STACK_FRAMES) if frame else []
-            return "".join(lines)
+            stack = walk(innermost_frames().get(self.thread.ident or 0))
+            lines = ((frame, frame.f_lineno) for frame in stack)
+            summary = traceback.StackSummary.extract(lines, limit=_STACK_FRAMES)
+            summary.reverse()
+            return "".join(summary.format())
         return None
 
     def _pong(self) -> None:
