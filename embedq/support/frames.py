@@ -9,13 +9,35 @@ import gc
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from inspect import CO_OPTIMIZED
 from operator import call
 from types import FrameType
 from typing import Any, Final, TypeVar, cast
 
+from embedq.support.fork import on_fork
+from embedq.support.locks import new_rlock
+
 T = TypeVar("T")
 
 _COLLECTS_IN_ALLOCATIONS: Final = sys.version_info < (3, 12)
+_KEEPS_SNAPSHOTS: Final = sys.version_info < (3, 13)
+#: A key of a frame's snapshot that is not a valid name.
+_KEPT: Final = ".embedq"
+_snapshot_lock = new_rlock()
+
+
+class _Reads(dict[int, list[object]]):
+    """The results of each read in progress. The first is whether the collector was enabled."""
+
+    def forked_in_child(self) -> None:
+        """Restore the collector, because the reading threads do not exist in the child."""
+        if any(results and results[0] for results in self.values()):
+            gc.enable()
+        self.clear()
+
+
+_reads = _Reads()
+on_fork(_reads)
 
 
 def innermost_frames() -> dict[int, FrameType]:
@@ -35,6 +57,23 @@ def variables(frame: FrameType) -> Mapping[str, Any]:
     return _read(partial(getattr, frame, "f_locals"))
 
 
+def running_values(frame: FrameType) -> list[object]:
+    """Return the values of the variables of a function that another thread keeps changing.
+
+    Up to Python 3.12, each read updates a snapshot in the frame. If that frees a replaced value,
+    its finalizer can let the thread leave the frame during the read. The snapshot therefore gets
+    a second reference to each value, unless the function can see the snapshot.
+    """
+    code = frame.f_code
+    is_private = code.co_flags & CO_OPTIMIZED and {"locals", "vars"}.isdisjoint(code.co_names)
+    with _snapshot_lock:
+        snapshot = cast("dict[str, object]", variables(frame))
+        values = [value for name, value in dict(snapshot).items() if name != _KEPT]
+        if _KEEPS_SNAPSHOTS and is_private:
+            snapshot[_KEPT] = iter(values)  # An error report does not show an iterator's items.
+    return values
+
+
 def frame_of(coroutine: object) -> FrameType | None:
     """Return the frame of a coroutine or generator, or None if it has ended or is neither."""
     frame: FrameType | None = _read(partial(getattr, coroutine, "cr_frame", None))
@@ -47,10 +86,12 @@ def _read(function: Callable[[], T]) -> T:
         return function()
     results: list[object] = []
     try:
+        _reads[id(results)] = results
         # Threads can switch after each call in Python code, but not within this statement.
-        # The application and a forked child therefore never find the collector disabled.
+        # Only a trace function or an audit hook lets another thread find the collector disabled.
         results += map(call, (gc.isenabled, gc.disable, function))
     finally:
         if results and results[0]:
             gc.enable()
+        _reads.pop(id(results), None)
     return cast("T", results.pop())  # It can contain this frame, which must not refer to it.

@@ -7,6 +7,7 @@ import weakref
 import pytest
 
 from embedq.support.frames import innermost_frames, variables, walk
+from tests.platforms import needs
 from tests.processes import run
 
 #: Each collection lets another thread leave the frames that the main thread is reading.
@@ -83,3 +84,80 @@ def test_variables_of_the_caller_are_freed_without_a_collection():
         return weakref.ref(value)
 
     assert read()() is None
+
+
+#: The finalizer of a replaced value lets the job leave its frame, and reuse that memory.
+FINALIZER = """
+import threading
+from queue import SimpleQueue
+from types import SimpleNamespace
+from embedq.jobs.running import unknown_threads
+
+requests, replies = SimpleQueue(), SimpleQueue()
+
+def pause():
+    replies.put(None)
+    requests.get()
+
+def resume():
+    requests.put(None)
+    replies.get()
+
+class Connection:
+    def __del__(self):
+        resume()
+
+def transfer():
+    connection, a, b, c = Connection(), [1], [2], [3]
+    pause()
+    connection = None
+    pause()
+
+def job():
+    transfer()
+    (lambda: pause())()
+
+thread = threading.Thread(target=job, daemon=True)
+thread.start()
+replies.get()
+unknown_threads.RUNNING_JOBS = [SimpleNamespace(threads=[thread.ident])]
+assert Connection in map(type, list(unknown_threads._variables_of_jobs()))
+Connection.__del__, finalize = lambda _: None, Connection.__del__
+resume()
+Connection.__del__ = finalize
+found = list(unknown_threads._variables_of_jobs())
+assert [each for each in found if type(each) is list] == [[1], [2], [3]]
+"""
+
+
+def test_finalizer_of_a_replaced_variable_does_not_corrupt_a_read():
+    result = run([sys.executable, "-c", FINALIZER], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+
+
+#: An audit hook lets the main thread fork while another thread is reading.
+FORK = """
+import gc, os, sys, threading
+from embedq.support.frames import innermost_frames
+
+is_reading, has_forked = threading.Event(), threading.Event()
+
+def audit(event, _):
+    if event == "sys._current_frames" and not is_reading.is_set():
+        is_reading.set()
+        has_forked.wait()
+
+sys.addaudithook(audit)
+threading.Thread(target=innermost_frames, daemon=True).start()
+is_reading.wait()
+if (child := os.fork()) == 0:
+    os._exit(not gc.isenabled())
+has_forked.set()
+assert os.waitpid(child, 0)[1] == 0
+"""
+
+
+@needs("fork")
+def test_child_that_is_forked_during_a_read_collects_garbage():
+    result = run([sys.executable, "-c", FORK], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr

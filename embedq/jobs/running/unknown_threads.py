@@ -8,7 +8,7 @@ from threading import current_thread, main_thread
 
 from embedq.broker.core import HANDLER_OF
 from embedq.errors import UsageError
-from embedq.support.frames import innermost_frames, variables, walk
+from embedq.support.frames import innermost_frames, running_values, variables, walk
 from embedq.workers.reporting.running_job import (
     DIRECT_CALL,
     ENCLOSING_JOB,
@@ -50,5 +50,5 @@ def _variables_of_jobs() -> Iterator[object]:
         for frame in walk(tops.get(job.threads[0])):
             if frame.f_globals.get("__name__") == "embedq.jobs.running.dispatch":
                 break
-            yield from list(variables(frame).values())
+            yield from running_values(frame)
             yield from map(frame.f_globals.get, frame.f_code.co_names)
