@@ -1,6 +1,7 @@
 """The sandbox: isolation, inline handlers, virtual time and simulated crashes."""
 
 import asyncio
+import gc
 import threading
 import weakref
 from dataclasses import dataclass
@@ -116,6 +117,35 @@ def test_queue_options_of_a_discarded_broker_do_not_apply(path):
         assert sandbox.bodies("orders") == [1]  # A search by name opens every broker.
         orders.put(2)
         assert sandbox.bodies(orders) == [1, 2]
+
+
+@pytest.mark.usefixtures("paused_gc")
+@pytest.mark.parametrize("holders", [1, 2])
+def test_consumers_of_a_broker_that_a_collection_releases_do_not_run(path, holders):
+    class Application:
+        def __init__(self, extension):
+            self.cycle = self
+            extensions[self] = extension
+
+    extensions = weakref.WeakKeyDictionary()
+    with Sandbox():
+        held = Broker(path)
+        held.queue("orders").consumer(lambda body: None)
+        for _ in range(holders):
+            held = Application(held)
+    del held
+    with Sandbox() as sandbox:
+        Broker(path).queue("orders").put(1)
+        assert sandbox.run_until_idle() == []
+
+
+def test_broker_that_precedes_its_sandbox_costs_one_collection(path, monkeypatch):
+    collections = []
+    earlier = Broker(path)  # as in a fixture
+    monkeypatch.setattr("embedq.testing.discarded_brokers.all_brokers", lambda: [earlier])
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(1) or 1)
+    with Sandbox():
+        assert len(collections) == 1
 
 
 def test_all_groups_and_chained_puts_run_on_the_calling_thread(sandbox, broker):
