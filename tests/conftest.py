@@ -398,3 +398,11 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]):
         report.outcome = "failed"
         report.longrepr = f"{item.nodeid} was skipped in CI ({call.when}): {reason}"
     return report
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Print failures at once in CI, because a run that exceeds its time limit has no summary."""
+    if IN_CI and report.failed:
+        text = f"\nFAILED {report.nodeid}\n{report.longreprtext}\n"
+        sys.stdout.write(text.encode("ascii", "backslashreplace").decode())
+        sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""In CI, a test that skips because of a missing tool fails."""
+"""In CI, a test that skips because of a missing tool fails, and failures are printed at once."""
 
 import os
 import sys
@@ -48,3 +48,10 @@ def test_a_skip_in_ci_is_a_failure(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("reason", "ci"), [("only on macOS", "true"), ("no strace", "")])
 def test_other_skips_stay_skips(tmp_path: Path, reason: str, ci: str) -> None:
     assert "1 skipped, 1 xfailed" in run_pytest(tmp_path, reason, ci)
+
+
+@pytest.mark.slow
+def test_a_failure_in_ci_is_named_before_the_run_ends(tmp_path: Path) -> None:
+    progress = run_pytest(tmp_path, "strace is missing", ci="true").partition("[100%]")[0]
+    assert "FAILED test_it.py::test_that_skips" in progress
+    assert "strace is missing" in progress
