@@ -17,9 +17,11 @@ LONG = bool(os.environ.get("EMBEDQ_TEST_LONG"))
 _HAS_TMPFS = Path("/dev/shm").is_dir() and shutil.disk_usage("/dev/shm").free > 512 << 20
 _FOLDER = "/dev/shm" if _HAS_TMPFS else None
 
-#: For small tables, DELETE is many times faster than TRUNCATE.
+#: For small tables, DELETE is many times faster than TRUNCATE. If the schema named a last host but
+#: not its release, the next host would first wait for `vacancy.POSTGRES_S`.
 _EMPTY = (
-    f"WITH {','.join(f'from_{table} AS (DELETE FROM {table})' for table in TABLES)} "
+    f"WITH {','.join(f'from_{table} AS (DELETE FROM {table})' for table in TABLES)},"
+    "without_host AS (UPDATE host SET backend=NULL) "
     "SELECT setval(seqrelid,1,FALSE) FROM pg_sequence "
     "WHERE pg_table_is_visible(seqrelid)"
 )
