@@ -24,6 +24,7 @@ def test_run_follows_the_application_on_connect(run_module, connect_url):
     run_module("application_state", connect_url)
 
 
+@pytest.mark.long
 def test_run_has_its_own_copy_of_the_sql_variables(spark, path):
     def factory():
         made = session()
@@ -70,6 +71,7 @@ def test_assigning_a_setting_does_not_load_the_default_catalog(spark, path):
             spark.conf.unset("spark.sql.defaultCatalog")
 
 
+@pytest.mark.long
 def test_view_of_the_application_between_overlapping_calls_in_a_copy(spark, path):
     has_begun, may_end = Event(), Event()
     with first_factories(spark), Broker(path, durability="normal") as broker:

@@ -140,6 +140,7 @@ def test_archive_agrees_with_the_journal(spark, postgres, tmp_path, seed):
     Scenario(spark, tmp_path, postgres, list(TOKENS)[seed % 3], seed).run(4 if LONG else 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "finding"),
     [

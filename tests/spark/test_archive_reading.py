@@ -206,6 +206,7 @@ def test_row_groups_are_bounded_by_their_uncompressed_size(spark, tmp_path):
     assert 0.5 < largest_group() * size / ROW_GROUP_BYTES < 1.1
 
 
+@pytest.mark.long
 def test_report_says_if_no_run_has_succeeded(spark, tmp_path, caplog):
     def has_notice():
         caplog.clear()

@@ -56,6 +56,7 @@ def process(path, count, *, expire=False):
     return {"path": str(path), "subscribe": "orders"}
 
 
+@pytest.mark.long
 def test_gap_is_an_error_with_the_checkpoint_and_a_warning_without(spark, tmp_path, warnings):
     from pyspark.errors.exceptions.captured import StreamingQueryException
 
@@ -134,6 +135,7 @@ def test_pipelines_accept_queues_and_keyword_options(spark, tmp_path):
             pipelines.report(spark, tmp_path, tmp_path, startingTimestamp=1)
 
 
+@pytest.mark.long
 def test_replay_distinguishes_the_messages_to_which_a_restore_gave_one_id(
     spark, tmp_path, monkeypatch
 ):

@@ -140,6 +140,7 @@ def test_group_advances_only_past_verified_rows(spark, lake, tmp_path, monkeypat
     assert manifest["files"] == sorted(file.name for file in folder.rglob("*.parquet"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("aggregates", [False, True], ids=["sample", "aggregation"])
 def test_plain_path_is_local_whatever_the_default_file_system(
     spark, lake, tmp_path, monkeypatch, aggregates

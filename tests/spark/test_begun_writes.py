@@ -58,6 +58,7 @@ def test_every_way_to_write_finishes_or_keeps_the_old_rows(spark, tmp_path):
     begun_writes.check_ways(spark, tmp_path, begun_writes.WAYS)
 
 
+@pytest.mark.long
 def test_connect_finishes_its_writes_to_files(run_module, connect_url):
     run_module("begun_writes", connect_url)
 

@@ -50,6 +50,7 @@ def pipeline(spark, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.long
 def test_archive_is_incremental_and_can_be_reported_on(pipeline):
     assert "5" in pipeline("archive", "--to", "archive").split()
     with open_engine("q.db", maintenance=False) as engine:

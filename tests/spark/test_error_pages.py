@@ -34,6 +34,7 @@ def compute(spark, kind):
     spark.range(1, numPartitions=1).select(column).collect()
 
 
+@pytest.mark.long
 def test_cause_is_shown_for_a_step_a_job_and_its_parent(broker, path, spark):
     @broker.job(name="load", retry=RetryPolicy(1))
     def load(kind: str) -> None:

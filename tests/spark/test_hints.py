@@ -195,6 +195,7 @@ def test_schemas(spark, broker):
     assert reader.schema("seq long").load().head().seq == 1
 
 
+@pytest.mark.long
 def test_pipelines(spark, broker, tmp_path):
     from embedq.spark.pipelines import archive, replay, report
 

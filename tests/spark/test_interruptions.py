@@ -149,6 +149,7 @@ def test_timeout_fails_the_attempt_of_a_consumer(spark, path):
         assert (outcomes, len(queue.dead.list())) == (["skipped"], 1)
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_run_fails_if_the_factory_keeps_returning_a_stopped_session(path, monkeypatch):
     monkeypatch.setattr("embedq.spark.consumers.harness._BACKOFF_S", (0.001, 0.001))

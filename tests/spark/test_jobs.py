@@ -343,6 +343,7 @@ def test_task_error_follows_the_retry_policy(app, spark):
     assert "row 17 is broken" in str(letter.attempts[-1].error)
 
 
+@pytest.mark.long
 def test_factory_failure_does_not_count_as_an_attempt(app, spark):
     attempts: list[int] = []
     calls: list[int] = []

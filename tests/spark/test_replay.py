@@ -145,6 +145,7 @@ def test_interrupted_replay_resumes(spark, broker, monkeypatch):
     assert [copy.body for copy in copies(broker)] == BODIES
 
 
+@pytest.mark.long
 def test_replay_from_an_archive_and_into_the_source_queue(spark, broker, tmp_path):
     from embedq.spark.pipelines import archive
 

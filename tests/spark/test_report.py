@@ -193,6 +193,7 @@ def test_step_names_are_grouped_only_if_their_job_has_variants(spark):
     assert sorted(map(tuple, group_names(runs).collect())) == sorted(expected)
 
 
+@pytest.mark.long
 def test_live_report_uses_the_same_fingerprints_as_triage(spark, tmp_path):
     from embedq.spark.pipelines import report
     from embedq.support.fingerprints import fingerprint

@@ -115,6 +115,7 @@ with Broker("q.db") as broker:
 """
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_own_session_works_in_an_unactivated_venv(spark_settings, spark_env, tmp_path):
     python3 = tmp_path / "python3"  # an interpreter without the venv's packages
@@ -206,6 +207,7 @@ assert "SPARK_HOME" not in os.environ
 """
 
 
+@pytest.mark.long
 @pytest.mark.spark
 def test_local_workers_import_the_installed_pyspark(spark_settings, spark_env, tmp_path):
     env = os.environ | spark_env | {"XDG_CACHE_HOME": str(tmp_path)}

@@ -150,6 +150,7 @@ def test_stopped_batch_consumer_cannot_write(spark, path, table, stop):
     assert table.ids() == OLD
 
 
+@pytest.mark.long
 def test_client_asks_the_host_for_its_lease(spark, location, table, monkeypatch):
     monkeypatch.setattr("embedq.ipc.host.session_manager._LEASE_CHECK_S", WAIT_S)
     monkeypatch.setattr("embedq.ipc.client.engine._REFRESH_TIMEOUT_S", WAIT_S)
@@ -205,6 +206,7 @@ def test_threads_belong_to_the_call_until_it_ends_and_functions_until_they_end(
     assert table.ids() == [100]
 
 
+@pytest.mark.long
 def test_foreach_batch_belongs_to_the_call(spark, tmp_path, table):
     (landing := tmp_path / "landing").mkdir()
     (landing / "line").write_text("x")

@@ -95,6 +95,7 @@ def test_every_row_arrives_once_after_kills_of_the_worker_the_jvm_and_the_host(
         assert survivor.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.long
 @pytest.mark.broker(file=True)
 def test_a_bad_message_fails_the_stream_with_its_root_cause(spark, broker, tmp_path):
     from embedq.spark import read_stream, write_stream
@@ -120,6 +121,7 @@ def test_a_bad_message_fails_the_stream_with_its_root_cause(spark, broker, tmp_p
     assert broker.stop(grace="1h").is_clean
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("api_name", ["classic", "connect"])
 def test_streams_end_fail_and_pause(request, api_name, spark, broker, tmp_path, monkeypatch):
     session, mode = spark, None
@@ -180,6 +182,7 @@ def test_streams_end_fail_and_pause(request, api_name, spark, broker, tmp_path, 
     assert (active.isEmpty(), len({each.id for each in queries})) == (True, 1)
 
 
+@pytest.mark.long
 def test_mistakes_in_a_stream_are_named(spark, broker, tmp_path):
     def factory():
         return spark
@@ -203,6 +206,7 @@ def test_mistakes_in_a_stream_are_named(spark, broker, tmp_path):
     assert spark._jsparkSession.sharedState().activeStreamingQueries().isEmpty()
 
 
+@pytest.mark.long
 def test_a_pause_lets_a_slow_overwrite_finish(spark, broker, tmp_path, monkeypatch):
     monkeypatch.setattr(supervision, "_HEARTBEAT_S", 0)
     monkeypatch.setattr(guard, "CONFIRMATION_S", 4)
@@ -224,6 +228,7 @@ def test_a_pause_lets_a_slow_overwrite_finish(spark, broker, tmp_path, monkeypat
     assert spark.read.parquet(str(table)).count() == 3
 
 
+@pytest.mark.long
 def test_the_jvm_stops_the_query_of_a_stalled_run_before_a_successor_starts(
     spark, broker, tmp_path, monkeypatch
 ):

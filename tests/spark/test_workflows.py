@@ -10,6 +10,7 @@ from tests.processes import TIMEOUT_S
 pytestmark = pytest.mark.spark
 
 
+@pytest.mark.long
 def test_parent_and_children_share_one_spark_worker(spark, path):
     broker = Broker(path, durability="normal")
     options = {"queue": "etl", "spark": lambda: spark, "retry": RetryPolicy(max_attempts=1)}

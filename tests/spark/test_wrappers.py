@@ -23,6 +23,7 @@ def test_reference_lists_all_wrapped_functions(run_module, spark_settings):
     run_module("wrapped_functions", json.dumps(spark_settings))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "steps",
     [
@@ -37,6 +38,7 @@ def test_threads_beside_tracers(run_module, spark_settings, steps):
     run_module("other_libraries", json.dumps(spark_settings), *steps.split())
 
 
+@pytest.mark.long
 def test_threads_under_gevent(run_module, spark_settings):
     run_module("other_libraries", json.dumps(spark_settings), "gevent", "call", "call")
 
