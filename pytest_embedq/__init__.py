@@ -7,18 +7,21 @@ its hooks act only after that or in Django's test environment.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
 if TYPE_CHECKING:
+    from embedq import Broker
     from embedq.testing import Sandbox
 
 #: `embedq.node.django_test_run` reads it, because this package must not import embedq in every
 #: run.
 _has_pytest_django = False
+#: For each active fixture that several tests share, the brokers that preceded it.
+_earlier_brokers: dict[object, Container[Broker]] = {}
 
 
 def pytest_plugin_registered(plugin: object) -> None:
@@ -29,17 +32,25 @@ def pytest_plugin_registered(plugin: object) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_fixture_setup() -> None:
-    """Keep the fixtures of a Django test away from the real queues."""
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object]) -> None:
+    """Keep the fixtures of a Django test away from the real queues, and record earlier brokers."""
     _isolate_django_test(has_databases=False)
+    if _may_share_brokers(fixturedef):
+        from embedq.testing.discarded_brokers import known_brokers  # noqa: PLC0415
+
+        _earlier_brokers[fixturedef] = known_brokers()
 
 
 def pytest_fixture_post_finalizer(fixturedef: pytest.FixtureDef[object]) -> None:
     """Keep the brokers of a fixture that several tests shared out of later sandboxes."""
-    if fixturedef.scope != "function" and "embedq.testing" in sys.modules:
-        from embedq.testing.discarded_brokers import request_collection  # noqa: PLC0415
+    if _may_share_brokers(fixturedef):
+        from embedq.testing.discarded_brokers import record_end_of_fixture  # noqa: PLC0415
 
-        request_collection()
+        record_end_of_fixture(_earlier_brokers.pop(fixturedef, ()))
+
+
+def _may_share_brokers(fixturedef: pytest.FixtureDef[object]) -> bool:
+    return fixturedef.scope != "function" and "embedq.testing" in sys.modules
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -6,6 +6,7 @@ collection takes longer than most tests, so it is skipped while all brokers are 
 
 import gc
 import weakref
+from collections.abc import Container
 from typing import Final
 
 from embedq.app.broker import Broker, all_brokers
@@ -18,36 +19,35 @@ _LONG_LIVED: Final = 2
 _MAX_PASSES: Final = 3
 #: For each broker of an earlier sandbox, the sandboxes whose collection it has survived.
 _survived: weakref.WeakKeyDictionary[Broker, int] = weakref.WeakKeyDictionary()
-_is_requested = False
 
 
-def request_collection() -> None:
-    """Record that a long-lived broker may have been discarded."""
-    global _is_requested  # noqa: PLW0603
-    _is_requested = True
+def known_brokers() -> Container[Broker]:
+    """Return the brokers that sandboxes have used so far, without keeping them alive."""
+    return weakref.WeakSet(_survived)
 
 
-def record_brokers() -> None:
-    """Record the brokers of a sandbox that ends, because its test may discard them."""
+def record_end_of_fixture(earlier: Container[Broker]) -> None:
+    """Record that the brokers may be discarded, except for those that preceded the fixture."""
+    for each, count in list(_survived.items()):
+        if each not in earlier:
+            _survived[each] = min(count, _LONG_LIVED - 1)
+
+
+def record_end_of_sandbox() -> None:
+    """Record the brokers of a sandbox, because its test may discard them."""
     for each in all_brokers():
         _survived.setdefault(each, 0)
 
 
 def collect_discarded_brokers() -> None:
-    """Collect garbage if it was requested, or if a broker is not long-lived."""
-    global _is_requested  # noqa: PLW0603
-    if any(map(_may_be_discarded, all_brokers())):
+    """Collect garbage, unless all brokers are long-lived."""
+    if any(_survived.get(each, 0) < _LONG_LIVED for each in all_brokers()):
         for _ in range(_MAX_PASSES):
             if not gc.collect() or not _has_earlier_broker():
                 break
         _survived.update({each: _survived.get(each, 0) + 1 for each in all_brokers()})
-    _is_requested = False
-
-
-def _may_be_discarded(broker: Broker) -> bool:
-    return _is_requested or _survived.get(broker, 0) < _LONG_LIVED
 
 
 def _has_earlier_broker() -> bool:
-    """Return whether a broker of an earlier sandbox remains and may be discarded."""
-    return any(each in _survived and _may_be_discarded(each) for each in all_brokers())
+    """Return whether a broker of an earlier sandbox remains and is not long-lived."""
+    return any(each in _survived and _survived[each] < _LONG_LIVED for each in all_brokers())

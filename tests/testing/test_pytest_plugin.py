@@ -61,6 +61,20 @@ def test_consumer_is_gone(embedq_sandbox):
     Broker("shop.db").queue("orders").put(1)
     assert embedq_sandbox.run_until_idle() == []
 """
+UNRELATED_FIXTURE = """
+import gc, pytest
+from embedq import Broker
+
+broker, collections, collect = Broker("shop.db"), [], gc.collect
+gc.collect = lambda: collections.append(1) or collect()
+
+@pytest.fixture(scope="class", params=range(10))
+def unrelated():
+    pass
+
+def test_with_the_fixture(unrelated, embedq_sandbox):
+    assert len(collections) <= 4
+"""
 
 
 def run_pytest(folder, *arguments):
@@ -91,6 +105,11 @@ def test_application_and_documented_tests_pass_under_xdist(tmp_path):
 def test_consumers_of_a_fixture_do_not_run_after_its_scope(tmp_path):
     (tmp_path / "test_scopes.py").write_text(SCOPED_FIXTURE)
     assert "4 passed" in run_pytest(tmp_path)
+
+
+def test_unrelated_fixtures_cause_no_garbage_collections(tmp_path):
+    (tmp_path / "test_scopes.py").write_text(UNRELATED_FIXTURE)
+    assert "10 passed" in run_pytest(tmp_path)
 
 
 def test_unrelated_runs_do_not_import_embedq(tmp_path):
