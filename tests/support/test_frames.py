@@ -20,6 +20,7 @@ from embedq.jobs.workflows import thread_outcomes
 from embedq.support import awaiting, preloading
 
 def descend(depth):
+    depth < 0 and depth.submit()  # Only functions that use an executor are read.
     return descend(depth - 1) if depth else time.sleep(0.0001)
 
 def work():
@@ -108,6 +109,7 @@ class Connection:
         resume()
 
 def transfer():
+    requests or requests.submit()  # Only functions that use an executor are read.
     connection, a, b, c = Connection(), [1], [2], [3]
     pause()
     connection = None

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dis
 import sys
 from collections.abc import Iterator
-from threading import current_thread, main_thread
+from threading import current_thread, get_ident, main_thread
+from types import CodeType
+from typing import Final
 
 from embedq.broker.core import HANDLER_OF
 from embedq.errors import UsageError
@@ -16,6 +19,8 @@ from embedq.workers.reporting.running_job import (
     is_inherited,
     job_in,
 )
+
+_EXECUTOR_NAMES: Final = frozenset({"ThreadPoolExecutor", "submit", "run_in_executor"})
 
 
 def check_thread(what: str) -> None:
@@ -46,9 +51,21 @@ def _is_in_executor_of_a_job() -> bool:
 def _variables_of_jobs() -> Iterator[object]:
     """Yield the local and global variables of the functions that jobs are running."""
     tops = innermost_frames()
+    # This thread's entry refers to this frame, and that cycle would keep the frames of the jobs.
+    tops.pop(get_ident(), None)
     for job in list(RUNNING_JOBS):
         for frame in walk(tops.get(job.threads[0])):
             if frame.f_globals.get("__name__") == "embedq.jobs.running.dispatch":
                 break
-            yield from running_values(frame)
+            yield from running_values(frame, is_wanted=_uses_an_executor)
             yield from map(frame.f_globals.get, frame.f_code.co_names)
+
+
+def _uses_an_executor(code: CodeType) -> bool:
+    """Return whether a function appears to create an executor or to give it work."""
+    if not _EXECUTOR_NAMES.isdisjoint(code.co_names):
+        return True
+    return "map" in code.co_names and any(
+        each.argval == "map" and each.opname in {"LOAD_ATTR", "LOAD_METHOD"}
+        for each in dis.get_instructions(code)
+    )

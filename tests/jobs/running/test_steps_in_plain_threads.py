@@ -1,9 +1,12 @@
 """A step in another thread is stored in its own job, or is refused."""
 
 import asyncio
+import operator
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import Context, copy_context
+from functools import partial
 from queue import SimpleQueue
 from threading import Thread
 
@@ -156,3 +159,65 @@ def test_shared_pool_does_not_keep_a_running_job(broker, run):
 
     with ThreadPoolExecutor(1) as pool:
         assert run(outer) is None
+
+
+@pytest.fixture
+def request_in_executor(broker):
+    """Calls a job directly in an executor that the running job does not refer to."""
+    return partial(in_request_thread, broker.job(total))
+
+
+@pytest.mark.usefixtures("paused_gc")
+def test_direct_call_does_not_keep_the_values_of_a_running_job(broker, request_in_executor):
+    def replace():
+        value = set()
+        reference = weakref.ref(value)
+        request_in_executor()
+        value = None
+        return reference() is None
+
+    def leave():
+        value = set()
+        with ThreadPoolExecutor(1):
+            request_in_executor()
+        return weakref.ref(value)
+
+    job = broker.job(lambda: [replace(), leave()() is None], name="job")
+    with broker:
+        assert job.enqueue().result(TIMEOUT_S) == [True, True]
+
+
+def test_direct_call_does_not_change_the_namespace_of_a_running_job(run, request_in_executor):
+    def with_locals():
+        namespace = locals()
+        with ThreadPoolExecutor(1):
+            request_in_executor()
+        return sorted(namespace)
+
+    def with_dir():
+        with ThreadPoolExecutor(1):
+            request_in_executor()
+        return dir()
+
+    assert run(lambda: [with_locals(), with_dir()]) == [["request_in_executor"]] * 2
+
+
+@pytest.mark.parametrize("method", ["submit", "map", "run_in_executor"])
+def test_direct_call_in_an_executor_from_a_factory_is_refused(broker, run, method):
+    plain, create = broker.job(total), partial(ThreadPoolExecutor, 1)
+
+    def submit():
+        with create() as pool:
+            return pool.submit(plain).result()
+
+    def map_():
+        with create() as pool:
+            return list(pool.map(operator.call, [plain]))
+
+    async def run_in_executor():
+        with create() as pool:
+            return await asyncio.get_running_loop().run_in_executor(pool, plain)
+
+    jobs = {"submit": submit, "map": map_, "run_in_executor": run_in_executor}
+    with pytest.raises(JobFailed, match=r"current_job\(\)\.step"):
+        run(jobs[method])
