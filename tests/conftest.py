@@ -99,6 +99,14 @@ def rpc_signatures():
     method_specs()
 
 
+@pytest.fixture(autouse=True, scope="session")
+def keep_earlier_runs():
+    """Keep a nested pytest from removing the files of earlier runs, which can take minutes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTEST_ADDOPTS", "-o tmp_path_retention_count=1000000", prepend=" ")
+        yield
+
+
 @pytest.fixture(autouse=True, scope="module")
 def forget_brokers():
     """Hide a module's brokers from later sandboxes, which would run their schedules."""
