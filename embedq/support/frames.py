@@ -62,10 +62,10 @@ def variables(frame: FrameType) -> Mapping[str, Any]:
 def running_values(frame: FrameType, *, is_wanted: Callable[[CodeType], bool]) -> list[object]:
     """Return the values of the variables of a function that another thread keeps changing.
 
-    Up to Python 3.12, each read updates a snapshot in the frame, which keeps replaced values alive.
-    The result is therefore empty unless `is_wanted` accepts the function, and if the function can
-    see the snapshot. If an update freed a replaced value, its finalizer could let the thread leave
-    the frame during the read, so the snapshot gets a second reference to each value.
+    Up to Python 3.12, each read updates a snapshot in the frame, which keeps replaced values
+    alive. The result is therefore empty if `is_wanted` rejects the function, or if the function
+    can see the snapshot. If an update freed a replaced value, its finalizer could let the thread
+    leave the frame during the read, so the snapshot gets a second reference to each value.
     """
     if not _KEEPS_SNAPSHOTS:
         return list(dict(variables(frame)).values())
