@@ -9,23 +9,18 @@ import gc
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from inspect import CO_OPTIMIZED
 from operator import call
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any, Final, TypeVar, cast
 
 from embedq.support.fork import on_fork
-from embedq.support.locks import new_rlock
 
 T = TypeVar("T")
 
 _COLLECTS_IN_ALLOCATIONS: Final = sys.version_info < (3, 12)
-_KEEPS_SNAPSHOTS: Final = sys.version_info < (3, 13)
-#: The built-in functions that give a function the snapshot of its variables.
-_SNAPSHOT_READERS: Final = frozenset({"locals", "vars", "dir", "eval", "exec"})
-#: A key of a frame's snapshot that is not a valid name.
-_KEPT: Final = ".embedq"
-_snapshot_lock = new_rlock()
+#: Up to Python 3.12, `variables` updates a snapshot in the frame, which `locals()` returns too.
+#: It keeps replaced values alive, and their finalizers can crash a read from another thread.
+HAS_SNAPSHOTS: Final = sys.version_info < (3, 13)
 
 
 class _Reads(dict[int, list[object]]):
@@ -57,29 +52,6 @@ def walk(frame: FrameType | None) -> Iterator[FrameType]:
 def variables(frame: FrameType) -> Mapping[str, Any]:
     """Return the local variables of a frame."""
     return _read(partial(getattr, frame, "f_locals"))
-
-
-def running_values(frame: FrameType, *, is_wanted: Callable[[CodeType], bool]) -> list[object]:
-    """Return the values of the variables of a function that another thread keeps changing.
-
-    Up to Python 3.12, each read updates a snapshot in the frame, which keeps replaced values
-    alive. The result is therefore empty if `is_wanted` rejects the function, or if the function
-    can see the snapshot. If an update freed a replaced value, its finalizer could let the thread
-    leave the frame during the read, so the snapshot gets a second reference to each value.
-    """
-    if not _KEEPS_SNAPSHOTS:
-        return list(dict(variables(frame)).values())
-    code = frame.f_code
-    is_private = code.co_flags & CO_OPTIMIZED and _SNAPSHOT_READERS.isdisjoint(code.co_names)
-    if not (is_private and is_wanted(code)):
-        return []
-    with _snapshot_lock:
-        snapshot = cast("dict[str, object]", variables(frame))
-        values = [value for name, value in dict(snapshot).items() if name != _KEPT]
-        replaced = snapshot.get(_KEPT)
-        snapshot[_KEPT] = iter(values)  # An error report does not show an iterator's items.
-    del replaced  # Finalizers run without the lock.
-    return values
 
 
 def frame_of(coroutine: object) -> FrameType | None:

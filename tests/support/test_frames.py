@@ -20,7 +20,6 @@ from embedq.jobs.workflows import thread_outcomes
 from embedq.support import awaiting, preloading
 
 def descend(depth):
-    depth < 0 and depth.submit()  # Only functions that use an executor are read.
     return descend(depth - 1) if depth else time.sleep(0.0001)
 
 def work():
@@ -32,9 +31,9 @@ def pause(phase, _):
     if phase == "start" and threading.current_thread() is threading.main_thread():
         time.sleep(0.0003)
 
-def variables_of_jobs():
+def objects_of_jobs():
     unknown_threads.RUNNING_JOBS = [SimpleNamespace(threads=[worker.ident])]
-    return list(unknown_threads._variables_of_jobs())
+    return list(unknown_threads._objects_of_jobs())
 
 done = False
 worker = threading.Thread(target=work, daemon=True)
@@ -56,7 +55,7 @@ worker.join()
     [
         "awaiting.unfinished_calls()",
         "thread_outcomes.watch(Future(), print)",
-        "variables_of_jobs()",
+        "objects_of_jobs()",
         "preloading._is_other_thread_importing()",
     ],
 )
@@ -89,7 +88,7 @@ def test_variables_of_the_caller_are_freed_without_a_collection():
 
 #: The finalizer of a replaced value lets the job leave its frame, and reuse that memory.
 FINALIZER = """
-import threading
+import sys, threading
 from queue import SimpleQueue
 from types import SimpleNamespace
 from embedq.jobs.running import unknown_threads
@@ -109,8 +108,8 @@ class Connection:
         resume()
 
 def transfer():
-    requests or requests.submit()  # Only functions that use an executor are read.
     connection, a, b, c = Connection(), [1], [2], [3]
+    (lambda: sys._getframe(1).f_locals)()  # as in the `query` of pandas
     pause()
     connection = None
     pause()
@@ -123,16 +122,18 @@ thread = threading.Thread(target=job, daemon=True)
 thread.start()
 replies.get()
 unknown_threads.RUNNING_JOBS = [SimpleNamespace(threads=[thread.ident])]
-assert Connection in map(type, list(unknown_threads._variables_of_jobs()))
+list(unknown_threads._objects_of_jobs())
 Connection.__del__, finalize = lambda _: None, Connection.__del__
 resume()
-Connection.__del__ = finalize
-found = list(unknown_threads._variables_of_jobs())
-assert [each for each in found if type(each) is list] == [[1], [2], [3]]
+finalized = []
+Connection.__del__ = lambda self: finalized.append(self) or finalize(self)
+list(unknown_threads._objects_of_jobs())
+assert not finalized
+Connection.__del__ = lambda _: None
 """
 
 
-def test_finalizer_of_a_replaced_variable_does_not_corrupt_a_read():
+def test_read_does_not_finalize_a_replaced_variable_of_a_job():
     result = run([sys.executable, "-c", FINALIZER], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
 

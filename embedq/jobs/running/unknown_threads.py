@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections.abc import Iterator
 from threading import current_thread, get_ident, main_thread
-from types import CodeType
-from typing import Final
+from types import FrameType
+from typing import Final, cast
 
 from embedq.broker.core import HANDLER_OF
 from embedq.errors import UsageError
-from embedq.support.frames import innermost_frames, running_values, variables, walk
+from embedq.support.frames import HAS_SNAPSHOTS, innermost_frames, variables, walk
 from embedq.workers.reporting.running_job import (
     DIRECT_CALL,
     ENCLOSING_JOB,
@@ -20,7 +19,10 @@ from embedq.workers.reporting.running_job import (
     job_in,
 )
 
-_EXECUTOR_NAMES: Final = frozenset({"ThreadPoolExecutor", "submit", "run_in_executor"})
+_EXECUTOR: Final = "concurrent.futures.thread"
+_FUTURE: Final = "concurrent.futures._base"
+#: The functions of those modules whose argument `self` or `fs` is an executor or its futures.
+_USES: Final = frozenset({"submit", "shutdown", "result", "exception", "wait", "as_completed"})
 
 
 def check_thread(what: str) -> None:
@@ -39,33 +41,60 @@ def check_thread(what: str) -> None:
 
 
 def _is_in_executor_of_a_job() -> bool:
-    """Return whether the code of a running job refers to the caller's `ThreadPoolExecutor`."""
+    """Return whether a running job uses the caller's `ThreadPoolExecutor`."""
+    executor = _own_executor()
+    if executor is None:
+        return False
+    used = {id(each): each for each in _objects_of_jobs()}
+    return id(executor) in used or any(id(each) in used for each in _running_calls(executor))
+
+
+def _own_executor() -> object | None:
     for frame in walk(sys._getframe()):  # noqa: SLF001
-        is_worker = frame.f_globals.get("__name__") == "concurrent.futures.thread"
-        if is_worker and (reference := variables(frame).get("executor_reference")) is not None:
-            executor = reference()
-            return executor is not None and any(each is executor for each in _variables_of_jobs())
-    return False
+        if _module(frame) == _EXECUTOR and frame.f_code.co_name == "_worker":
+            reference = variables(frame).get("executor_reference")
+            return None if reference is None else cast("object", reference())
+    return None
 
 
-def _variables_of_jobs() -> Iterator[object]:
-    """Yield the local and global variables of the functions that jobs are running."""
-    tops = innermost_frames()
-    # This thread's entry refers to this frame, and that cycle would keep the frames of the jobs.
-    tops.pop(get_ident(), None)
+def _running_calls(executor: object) -> Iterator[object]:
+    """Yield the futures of the calls that an executor is running."""
+    tops = _other_threads()
+    for thread in list(getattr(executor, "_threads", ())):
+        is_caller = thread is current_thread()
+        for frame in walk(sys._getframe().f_back if is_caller else tops.get(thread.ident)):  # noqa: SLF001
+            if _module(frame) == _EXECUTOR and frame.f_code.co_name == "run":
+                future = getattr(variables(frame).get("self"), "future", None)
+                if future is not None:
+                    yield future
+
+
+def _objects_of_jobs() -> Iterator[object]:
+    """Yield the executors and futures that running jobs submit to or wait for, and their globals.
+
+    Where reading them has no effect on a job, its local variables are included.
+    """
+    tops = _other_threads()
     for job in list(RUNNING_JOBS):
         for frame in walk(tops.get(job.threads[0])):
-            if frame.f_globals.get("__name__") == "embedq.jobs.running.dispatch":
+            if _module(frame) == "embedq.jobs.running.dispatch":
                 break
-            yield from running_values(frame, is_wanted=_uses_an_executor)
             yield from map(frame.f_globals.get, frame.f_code.co_names)
+            if _module(frame) in {_EXECUTOR, _FUTURE} and frame.f_code.co_name in _USES:
+                arguments = variables(frame)
+                yield arguments.get("self")
+                if isinstance(futures := arguments.get("fs"), set):
+                    yield from futures.copy()
+            elif not HAS_SNAPSHOTS:
+                yield from dict(variables(frame)).values()
 
 
-def _uses_an_executor(code: CodeType) -> bool:
-    """Return whether a function appears to create an executor or to give it work."""
-    if not _EXECUTOR_NAMES.isdisjoint(code.co_names):
-        return True
-    return "map" in code.co_names and any(
-        each.argval == "map" and each.opname in {"LOAD_ATTR", "LOAD_METHOD"}
-        for each in dis.get_instructions(code)
-    )
+def _other_threads() -> dict[int, FrameType]:
+    tops = innermost_frames()
+    # This thread's entry refers to the callers, and that cycle would keep the other frames alive.
+    tops.pop(get_ident(), None)
+    return tops
+
+
+def _module(frame: FrameType) -> object:
+    return frame.f_globals.get("__name__")

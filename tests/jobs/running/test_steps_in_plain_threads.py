@@ -1,14 +1,15 @@
 """A step in another thread is stored in its own job, or is refused."""
 
 import asyncio
-import operator
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from contextlib import nullcontext
 from contextvars import Context, copy_context
 from functools import partial
+from itertools import takewhile
 from queue import SimpleQueue
-from threading import Thread
+from threading import Event, Thread, main_thread
+from types import SimpleNamespace
 
 import pytest
 
@@ -23,8 +24,10 @@ from embedq import (
     sleep,
     step,
 )
+from embedq.support.frames import innermost_frames, walk
 from embedq.testing import Sandbox
 from embedq.workers.reporting.running_job import RUNNING_JOBS
+from tests.polling import wait_until
 from tests.processes import TIMEOUT_S
 
 
@@ -172,7 +175,8 @@ def test_direct_call_does_not_keep_the_values_of_a_running_job(broker, request_i
     def replace():
         value = set()
         reference = weakref.ref(value)
-        request_in_executor()
+        with ThreadPoolExecutor(1):
+            request_in_executor()
         value = None
         return reference() is None
 
@@ -202,22 +206,40 @@ def test_direct_call_does_not_change_the_namespace_of_a_running_job(run, request
     assert run(lambda: [with_locals(), with_dir()]) == [["request_in_executor"]] * 2
 
 
-@pytest.mark.parametrize("method", ["submit", "map", "run_in_executor"])
-def test_direct_call_in_an_executor_from_a_factory_is_refused(broker, run, method):
-    plain, create = broker.job(total), partial(ThreadPoolExecutor, 1)
+WAITS = {
+    "result": lambda futures: futures[0].result(),
+    "exception": lambda futures: futures[0].exception(),
+    "wait": wait,
+    "as_completed": lambda futures: list(as_completed(futures)),
+    "shutdown": lambda _: None,
+}
 
-    def submit():
-        with create() as pool:
-            return pool.submit(plain).result()
 
-    def map_():
-        with create() as pool:
-            return list(pool.map(operator.call, [plain]))
+@pytest.mark.parametrize("way", WAITS)
+def test_direct_call_in_an_executor_that_a_job_waits_for_is_refused(broker, run, way):
+    """The job has no variable for the executor, and the call that it waits for can be another."""
+    plain, has_ended = broker.job(total), Event()
+    services = SimpleNamespace(pool=ThreadPoolExecutor(2), futures=[])
 
-    async def run_in_executor():
-        with create() as pool:
-            return await asyncio.get_running_loop().run_in_executor(pool, plain)
+    def call():
+        try:
+            wait_until(is_waiting, description="the job waits")
+            return plain()
+        finally:
+            has_ended.set()
 
-    jobs = {"submit": submit, "map": map_, "run_in_executor": run_in_executor}
-    with pytest.raises(JobFailed, match=r"current_job\(\)\.step"):
-        run(jobs[method])
+    def is_waiting():
+        stack = walk(innermost_frames()[main_thread().ident])
+        return way in [each.f_code.co_name for each in takewhile(is_in_wait, stack)]
+
+    def is_in_wait(frame):
+        return frame.f_code.co_name not in {"job", "submit"}
+
+    def job():
+        services.futures += map(services.pool.submit, [has_ended.wait, call])
+        WAITS[way](services.futures)
+        services.pool.shutdown()
+
+    run(job)
+    with pytest.raises(UsageError, match=r"current_job\(\)\.step"):
+        services.futures[1].result()
