@@ -45,8 +45,11 @@ def _is_in_executor_of_a_job() -> bool:
     executor = _own_executor()
     if executor is None:
         return False
-    used = {id(each): each for each in _objects_of_jobs()}
-    return id(executor) in used or any(id(each) in used for each in _running_calls(executor))
+    used = list(_objects_of_jobs())
+    if any(each is executor for each in used):
+        return True
+    futures = {id(each) for each in used if type(each).__name__ == "Future"}
+    return bool(futures) and not futures.isdisjoint(map(id, _running_calls(executor)))
 
 
 def _own_executor() -> object | None:
@@ -64,9 +67,7 @@ def _running_calls(executor: object) -> Iterator[object]:
         is_caller = thread is current_thread()
         for frame in walk(sys._getframe().f_back if is_caller else tops.get(thread.ident)):  # noqa: SLF001
             if _module(frame) == _EXECUTOR and frame.f_code.co_name == "run":
-                future = getattr(variables(frame).get("self"), "future", None)
-                if future is not None:
-                    yield future
+                yield getattr(variables(frame).get("self"), "future", None)
 
 
 def _objects_of_jobs() -> Iterator[object]:
